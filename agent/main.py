@@ -39,7 +39,7 @@ from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
 from rmctl.agent.server.session import AgentComponents, list_job_directories
 from rmctl.agent.settings import AgentSettings
-from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, replace
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, replace
 from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
@@ -75,7 +75,7 @@ def stop_jobs(data: Path) -> int:
         if not data.is_dir():
             return 0
         _become_owner(data)
-        _lock_folder(data)
+        _lock_directory(data)
         remaining = shut_down(data)
     except (AgentError, OSError) as error:
         print(f"rmctl: error: {error}", file=sys.stderr)
@@ -140,8 +140,8 @@ class Agent:
         self._images = ImageManager(settings.engine, settings.data / "images.json", self._engine_changed)
         self._inventory = inventory.read_inventory(settings)
         self._token = identity.parse_token(settings.token) if settings.token else None
-        settings.data.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
-        self._lock = _lock_folder(settings.data)
+        settings.data.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+        self._lock = _lock_directory(settings.data)
         self._credential_file = settings.data / "credential"
         if self._token is None and not self._credential_file.exists():
             raise InvalidSettings(NOT_JOINED.format(node=settings.node), JoinRejected.exit_code)
@@ -184,17 +184,17 @@ class Agent:
                 watch = NoticeWatcher(MetadataService(self._metadata), self._outbox.add_notice)
                 watching.start_soon(supervised, watch.run)
             await watching.start(self._images.watch)
-            watching.start_soon(supervised, self._watch_folder)
+            watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             space = self._settings.log_space_mib * 1024 * 1024
             watching.start_soon(supervised, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()
 
-    async def _watch_folder(self) -> None:
+    async def _watch_directory(self) -> None:
         """Report when the data directory is removed or replaced, and when it is restored."""
         while True:
             await anyio.sleep(DATA_DIRECTORY_POLL_SECONDS)
-            problem = "" if self._owns_folder() else DATA_DIRECTORY_MISSING.format(data=self._settings.data)
+            problem = "" if self._owns_directory() else DATA_DIRECTORY_MISSING.format(data=self._settings.data)
             if problem != self._inventory.problem:
                 log.error(
                     "the data directory is missing" if problem else "the data directory is available again",
@@ -203,7 +203,7 @@ class Agent:
                 self._inventory.problem = problem
                 self._connection.reconnect()
 
-    def _owns_folder(self) -> bool:
+    def _owns_directory(self) -> bool:
         """Return True if the lock file in the data directory is still the one that this agent holds."""
         try:
             return os.path.samestat((self._settings.data / "lock").stat(), os.fstat(self._lock))
@@ -291,7 +291,7 @@ class Agent:
         print("rmctl agent ready   " + "  ".join(field for field in fields if field), flush=True)
 
 
-def _lock_folder(data: Path) -> int:
+def _lock_directory(data: Path) -> int:
     """Lock the data directory for the life of the process. Raises InvalidSettings if another agent holds the lock."""
     handle = os.open(data / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
     try:

@@ -98,8 +98,8 @@ class StartRequest:
         return key
 
     @property
-    def folder_name(self) -> str:
-        return folder_name(self.project, self.job)
+    def directory_name(self) -> str:
+        return directory_name(self.project, self.job)
 
     def to_document(self) -> Document:
         document = asdict(self)
@@ -110,15 +110,15 @@ class StartRequest:
         return document
 
 
-def folder_name(project: str, job: str) -> str:
+def directory_name(project: str, job: str) -> str:
     """Return a job's directory name. It is unique because project and job names contain no other dots."""
     return job if project == "default" else f"{project}.{job}"
 
 
-def job_of(folder: str) -> tuple[str, str]:
+def job_of(directory: str) -> tuple[str, str]:
     """Return the project and job that a directory name belongs to."""
-    parts = folder.split(".")
-    return ("default", folder) if len(parts) == 3 else (parts[0], ".".join(parts[1:]))
+    parts = directory.split(".")
+    return ("default", directory) if len(parts) == 3 else (parts[0], ".".join(parts[1:]))
 
 
 def from_document(document: Document) -> StartRequest:

@@ -43,14 +43,19 @@ class Authority:
     """
 
     def __init__(
-        self, folder: Path, names: Sequence[str], *, renew_days: float = RENEW_DAYS, share: Callable[[str], str] = str
+        self,
+        directory: Path,
+        names: Sequence[str],
+        *,
+        renew_days: float = RENEW_DAYS,
+        share: Callable[[str], str] = str,
     ) -> None:
         """`share` is called with the local CA, and returns the CA shared by all servers that use the same store."""
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._folder = folder
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._directory = directory
         self._renew_days = renew_days
         self._names = tuple(dict.fromkeys((SERVER_NAME, *names)))
-        ca_path = folder / "authority.pem"
+        ca_path = directory / "authority.pem"
         local_pem = ca_path.read_bytes() if ca_path.exists() else b""
         shared_pem = share((local_pem or b"".join(_generate_ca())).decode()).encode()
         if shared_pem != local_pem:
@@ -61,13 +66,13 @@ class Authority:
         self._certificate = x509.load_pem_x509_certificate(shared_pem)
         self.pem = self._certificate.public_bytes(serialization.Encoding.PEM)
         self.digest = hashlib.sha256(self._certificate.public_bytes(serialization.Encoding.DER)).hexdigest()
-        _write_private(folder / "ca.pem", self.pem)
+        _write_private(directory / "ca.pem", self.pem)
         self._contexts: list[ssl.SSLContext] = []
         self.renew()
 
     def renew(self) -> bool:
         """Reissue the server certificate if it expires soon or is missing a name. Return True if it was reissued."""
-        path = self._folder / "server.pem"
+        path = self._directory / "server.pem"
         renewed = not self._is_current(path)
         if renewed:
             signed = self._sign(SERVER_NAME, _general_names(self._names), ExtendedKeyUsageOID.SERVER_AUTH, SERVER_DAYS)
@@ -80,8 +85,8 @@ class Authority:
         """Return a TLS context for HTTP. Client certificates issued by this CA are accepted but not required."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.load_cert_chain(self._folder / "server.pem")
-        context.load_verify_locations(self._folder / "ca.pem")
+        context.load_cert_chain(self._directory / "server.pem")
+        context.load_verify_locations(self._directory / "ca.pem")
         context.verify_mode = ssl.CERT_OPTIONAL
         self._contexts.append(context)
         return context
@@ -96,7 +101,7 @@ class Authority:
         return self._sign(name, [uri], ExtendedKeyUsageOID.CLIENT_AUTH, seconds / 86400)
 
     def _configuration(self) -> grpc.ServerCertificateConfiguration:
-        pem = (self._folder / "server.pem").read_bytes()
+        pem = (self._directory / "server.pem").read_bytes()
         key, _, chain = pem.partition(b"-----BEGIN CERTIFICATE-----")
         return grpc.ssl_server_certificate_configuration([(key, b"-----BEGIN CERTIFICATE-----" + chain)])
 

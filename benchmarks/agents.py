@@ -26,7 +26,7 @@ from rmctl.agent.server.connection import OPTIONS
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.agents import service
 from rmctl.api.proto import agent_pb2 as wire
-from tests.support.fake_agents import HEARTBEAT_SECONDS, FakeAgents, prepare_folder
+from tests.support.fake_agents import HEARTBEAT_SECONDS, FakeAgents, prepare_directory
 
 AGENTS = int(os.environ.get("RM_BENCH_AGENTS", "1000"))
 SETTLE_SECONDS = 8.0
@@ -79,25 +79,25 @@ class ReadyProcess:
         self._popen.wait()
 
 
-def start_server(folder: Path) -> ReadyProcess:
-    return ReadyProcess("-m", "rmctl", "server", "--data", str(folder))
+def start_server(directory: Path) -> ReadyProcess:
+    return ReadyProcess("-m", "rmctl", "server", "--data", str(directory))
 
 
-def start_echo_server(folder: Path) -> ReadyProcess:
-    return ReadyProcess("-c", ECHO, f"unix:{folder}/echo.sock", json.dumps(service.OPTIONS))
+def start_echo_server(directory: Path) -> ReadyProcess:
+    return ReadyProcess("-c", ECHO, f"unix:{directory}/echo.sock", json.dumps(service.OPTIONS))
 
 
 def measure() -> list[Result]:
     with tempfile.TemporaryDirectory(prefix="rmbench-") as name:
-        folder = Path(name)
+        directory = Path(name)
         names = [f"node-{number:05d}" for number in range(AGENTS)]
-        prepare_folder(folder, names)
-        return asyncio.run(_run(folder, names))
+        prepare_directory(directory, names)
+        return asyncio.run(_run(directory, names))
 
 
-async def _run(folder: Path, names: list[str]) -> list[Result]:
-    fakes = FakeAgents(f"unix:{folder}/agents.sock", names)
-    server = await asyncio.to_thread(start_server, folder)
+async def _run(directory: Path, names: list[str]) -> list[Result]:
+    fakes = FakeAgents(f"unix:{directory}/agents.sock", names)
+    server = await asyncio.to_thread(start_server, directory)
     await asyncio.sleep(SETTLE_SECONDS)
     baseline = server.memory
     async with fakes.running():
@@ -109,19 +109,19 @@ async def _run(folder: Path, names: list[str]) -> list[Result]:
         busy = server.cpu_seconds
         await asyncio.sleep(IDLE_SECONDS)
         idle = (server.cpu_seconds - busy) / IDLE_SECONDS
-        ratio, stored, bare = await _compare_with_echo(folder, fakes)
+        ratio, stored, bare = await _compare_with_echo(directory, fakes)
         await asyncio.to_thread(server.stop)
         await asyncio.sleep(DOWNTIME_SECONDS)
         fakes.arrivals.clear()
-        server = await asyncio.to_thread(start_server, folder)
-        gets, stop = _measure_gets(folder)
+        server = await asyncio.to_thread(start_server, directory)
+        gets, stop = _measure_gets(directory)
         began = time.monotonic()
         await asyncio.wait_for(fakes.all_connected(), 300)
         reconnect_seconds = time.monotonic() - began
         stop.set()
-        lost = await asyncio.to_thread(_count_lost_nodes, folder)
+        lost = await asyncio.to_thread(_count_lost_nodes, directory)
     await asyncio.to_thread(server.stop)
-    echo_bytes, echo_idle = await _idle_echo(folder, len(names))
+    echo_bytes, echo_idle = await _idle_echo(directory, len(names))
     share = _busiest_second(fakes.arrivals)
     return [
         Result(
@@ -151,16 +151,16 @@ async def _run(folder: Path, names: list[str]) -> list[Result]:
     ]
 
 
-async def _compare_with_echo(folder: Path, fakes: FakeAgents) -> tuple[float, float, float]:
+async def _compare_with_echo(directory: Path, fakes: FakeAgents) -> tuple[float, float, float]:
     """Return (ratio, heartbeats per second, echoed messages per second), from alternating runs."""
-    echo = await asyncio.to_thread(start_echo_server, folder)
+    echo = await asyncio.to_thread(start_echo_server, directory)
     rates = []
     for _ in range(ROUNDS):
         async with fakes.flooding_heartbeats():
             before = fakes.acknowledged
             await asyncio.sleep(BURST_SECONDS)
             stored = (fakes.acknowledged - before) / BURST_SECONDS
-        rates.append((stored, await _echo_rate(f"unix:{folder}/echo.sock", len(fakes.names))))
+        rates.append((stored, await _echo_rate(f"unix:{directory}/echo.sock", len(fakes.names))))
     echo.stop()
     return sorted((stored / bare, stored, bare) for stored, bare in rates)[ROUNDS // 2]
 
@@ -174,11 +174,11 @@ async def _echo_rate(address: str, streams: int) -> float:
         return (echoed() - before) / BURST_SECONDS
 
 
-async def _idle_echo(folder: Path, streams: int) -> tuple[float, float]:
+async def _idle_echo(directory: Path, streams: int) -> tuple[float, float]:
     """Return gRPC's own overhead at the heartbeat rate, as (bytes of memory per stream, fraction of a core)."""
-    echo = await asyncio.to_thread(start_echo_server, folder)
+    echo = await asyncio.to_thread(start_echo_server, directory)
     baseline = echo.memory
-    async with _echo_streams(f"unix:{folder}/echo.sock", streams, pause=HEARTBEAT_SECONDS):
+    async with _echo_streams(f"unix:{directory}/echo.sock", streams, pause=HEARTBEAT_SECONDS):
         await asyncio.sleep(SETTLE_SECONDS)
         busy = echo.cpu_seconds
         await asyncio.sleep(IDLE_SECONDS)
@@ -214,13 +214,13 @@ async def _echo_streams(address: str, streams: int, pause: float) -> AsyncIterat
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _measure_gets(folder: Path) -> tuple[list[float], threading.Event]:
+def _measure_gets(directory: Path) -> tuple[list[float], threading.Event]:
     """Send sequential `get` requests until the returned event is set, and record their durations."""
     durations: list[float] = []
     stop = threading.Event()
 
     def poll() -> None:
-        with _client(folder) as client:
+        with _client(directory) as client:
             while not stop.is_set():
                 began = time.monotonic()
                 client.get("/apis/rmctl/v1/pools").raise_for_status()
@@ -230,15 +230,17 @@ def _measure_gets(folder: Path) -> tuple[list[float], threading.Event]:
     return durations, stop
 
 
-def _count_lost_nodes(folder: Path) -> int:
-    with _client(folder) as client:
+def _count_lost_nodes(directory: Path) -> int:
+    with _client(directory) as client:
         nodes = json.loads(client.get("/apis/rmctl/v1/nodes").text)["items"]
     ready = ({c["type"]: c for c in node["status"].get("conditions", ())}.get("Ready", {}) for node in nodes)
     return sum(condition.get("reason") == "Lost" for condition in ready)
 
 
-def _client(folder: Path) -> httpx.Client:
-    return httpx.Client(transport=httpx.HTTPTransport(uds=f"{folder}/rmctl.sock"), base_url="http://rmctl", timeout=60)
+def _client(directory: Path) -> httpx.Client:
+    return httpx.Client(
+        transport=httpx.HTTPTransport(uds=f"{directory}/rmctl.sock"), base_url="http://rmctl", timeout=60
+    )
 
 
 def _busiest_second(arrivals: list[float]) -> float:

@@ -49,7 +49,7 @@ def _run(fleet: Fleet) -> list[Result]:
 
 def with_bytecode_cache(fleet: Fleet) -> dict[str, str]:
     """Return environment variables that enable bytecode caching, as in an installed rmctl."""
-    environment = {**fleet.environment, "PYTHONPYCACHEPREFIX": str(fleet.folder / "bytecode")}
+    environment = {**fleet.environment, "PYTHONPYCACHEPREFIX": str(fleet.directory / "bytecode")}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     return environment
 

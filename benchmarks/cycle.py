@@ -61,9 +61,9 @@ class InstantDriver:
 class Cycles:
     """A manager that reconciles enqueued keys, with at most `flight` in flight."""
 
-    def __init__(self, folder: Path, flight: int, keys: int) -> None:
+    def __init__(self, directory: Path, flight: int, keys: int) -> None:
         environment = Threads()
-        self.store = Store.open(folder, environment, WATCHES)
+        self.store = Store.open(directory, environment, WATCHES)
         self.flight = flight
         self._manager = Manager(
             self.store,
@@ -118,9 +118,9 @@ def measure() -> Iterator[Result]:
 
 
 def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[Result, float]:
-    with tempfile.TemporaryDirectory() as folder:
-        raw = raw_store(Path(folder))
-        cycles = Cycles(Path(folder) / "data", flight, KEYS * ROUNDS)
+    with tempfile.TemporaryDirectory() as directory:
+        raw = raw_store(Path(directory))
+        cycles = Cycles(Path(directory) / "data", flight, KEYS * ROUNDS)
         before = cycles.store.writer.commits
         ceiling, rate = interleaved(ROUNDS, raw_writes(raw), cycles.run)
         commits = (cycles.store.writer.commits - before) / (KEYS * ROUNDS)
@@ -133,16 +133,16 @@ def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -
 
 
 def _against_floor() -> Result:
-    with tempfile.TemporaryDirectory() as folder:
-        cycles = Cycles(Path(folder), 100, KEYS * ROUNDS)
+    with tempfile.TemporaryDirectory() as directory:
+        cycles = Cycles(Path(directory), 100, KEYS * ROUNDS)
         floor = floor_of(cycles.store, cycles.run, KEYS, ROUNDS)
         cycles.stop()
     return describe_floor("cycle", floor)
 
 
 def _against_dbos() -> Result:
-    with tempfile.TemporaryDirectory() as folder, peer("dbos", Path(folder)) as dbos:
-        cycles = Cycles(Path(folder) / "data", 100, KEYS * 3)
+    with tempfile.TemporaryDirectory() as directory, peer("dbos", Path(directory)) as dbos:
+        cycles = Cycles(Path(directory) / "data", 100, KEYS * 3)
         if isinstance(dbos, Peer):
             theirs, ours = interleaved(3, lambda: dbos.work(DBOS_CYCLES), cycles.run)
             text = f"{ours / theirs:.1f} × DBOS {dbos.version} ({theirs:.0f}/s)"

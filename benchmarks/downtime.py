@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from benchmarks.results import Result
-from benchmarks.served import fill_folder
+from benchmarks.served import fill_directory
 from tests.support.fleet import a_fleet
 from tests.support.postgres import Postgres
 
 
 def measure(jobs: int = 1000) -> Iterator[Result]:
     with closing(Postgres()) as database, a_fleet() as fleet:
-        fill_folder(fleet.folder, jobs // 10, 16, jobs)
+        fill_directory(fleet.directory, jobs // 10, 16, jobs)
         fleet.server()
-        backup, store = fleet.folder / "move.db", ("--store", database.create())
+        backup, store = fleet.directory / "move.db", ("--store", database.create())
         assert fleet.rmctl("backup", str(backup)).code == 0
         began = time.monotonic()
         assert fleet.rmctl("server", "stop").code == fleet.rmctl("restore", str(backup), *store).code == 0

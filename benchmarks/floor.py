@@ -68,7 +68,7 @@ def recorded(store: Store) -> Iterator[Statements]:
 
 def measure_floor(batches: int = BATCHES) -> Floor:
     """Measure the floor for taking a job from bundle creation to running."""
-    with tempfile.TemporaryDirectory() as folder, closing(SingleThreadedServer(Path(folder))) as server:
+    with tempfile.TemporaryDirectory() as directory, closing(SingleThreadedServer(Path(directory))) as server:
         server.run()
         return floor_of(server.store, server.run, BATCH, batches)
 
@@ -82,8 +82,8 @@ def floor_of(store: Store, work: Callable[[], object], units: int, batches: int)
     """Return the medians over `batches` calls of `work`, each of which processes `units` units."""
     driver, floors = store.writer._connection.driver, []
     with (
-        tempfile.TemporaryDirectory() as folder,
-        closing(sqlite3.connect(Path(folder) / "copy.db", isolation_level=None)) as copy,
+        tempfile.TemporaryDirectory() as directory,
+        closing(sqlite3.connect(Path(directory) / "copy.db", isolation_level=None)) as copy,
     ):
         with store.publishing:
             driver.backup(copy)

@@ -29,7 +29,7 @@ GOAL_MB = 250
 
 def measure() -> Iterator[Result]:
     with a_fleet() as fleet:
-        store = Store.open(fleet.folder, Threads(), WATCHES)
+        store = Store.open(fleet.directory, Threads(), WATCHES)
         store.write(lambda tx: resources.create(tx, Ref("pool", "default"), POOL))
         for first in range(0, NODES, STEP):
             store.write(partial(_nodes, first=first))
@@ -38,8 +38,8 @@ def measure() -> Iterator[Result]:
         store.close()
         server = fleet.server().popen
         fresh = _resident(server.pid)
-        _wait_for_jobs(fleet.folder)
-        Client(Address("unix", str(fleet.folder / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
+        _wait_for_jobs(fleet.directory)
+        Client(Address("unix", str(fleet.directory / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
         used = _resident(server.pid)
     text = f"{used:.0f} MB, {fresh:.0f} MB at startup"
     yield Result("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
@@ -57,9 +57,9 @@ def _bundles(tx: Tx, first: int) -> None:
         resources.create(tx, Ref("bundle", f"b{number}", "default"), a_bundle(entry, pool="default"))
 
 
-def _wait_for_jobs(folder: Path) -> None:
+def _wait_for_jobs(directory: Path) -> None:
     """Wait until every job has been reconciled."""
-    address = Address("unix", str(folder / "rmctl.sock"))
+    address = Address("unix", str(directory / "rmctl.sock"))
     while True:
         jobs = Client(address).get("/apis/rmctl/v1/jobs")["items"]
         if len(jobs) == BUNDLES and all(job["status"].get("observedGeneration") for job in jobs):

@@ -71,14 +71,14 @@ class SingleThreadedServer:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: int = NODES,
         vcpu: float = 64,
         max_reconciles_per_tx: int = 10**6,
         controllers: Iterable[Any] = CONTROLLERS,
     ) -> None:
         clock = self.clock = SteppedEnvironment()
-        self.store = Store.open(folder, clock, WATCHES)
+        self.store = Store.open(directory, clock, WATCHES)
         names = [f"node-{number}" for number in range(nodes)]
         prepare(self.store, names)
         self.fleet = Fleet(self.store)
@@ -166,8 +166,8 @@ class TimedController:
 def measure(jobs: int = 1000) -> Iterator[Result]:
     timed = list(map(TimedController, CONTROLLERS))
     with (
-        tempfile.TemporaryDirectory() as folder,
-        closing(SingleThreadedServer(Path(folder), controllers=timed)) as server,
+        tempfile.TemporaryDirectory() as directory,
+        closing(SingleThreadedServer(Path(directory), controllers=timed)) as server,
     ):
         server.run()
         before = sum(controller.seconds for controller in timed)

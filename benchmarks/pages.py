@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from benchmarks.results import Result, percentile
 from rmctl.api.http.pages.etag_cache import CACHE_TTL_SECONDS
-from rmctl.api.http.pages.render import FOLDER
+from rmctl.api.http.pages.render import DIRECTORY
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -68,7 +68,7 @@ class Reader:
 
 def measure(nodes: int = NODES) -> Iterator[Result]:
     for name, max_kib in (("style.css", 16), ("live.js", 6)):
-        size = (FOLDER / "static" / name).stat().st_size / 1024
+        size = (DIRECTORY / "static" / name).stat().st_size / 1024
         yield Result(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
     with a_scene(JOBS, nodes) as scene:
         with closing(Reader(scene)) as reader:

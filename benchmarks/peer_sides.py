@@ -16,11 +16,11 @@ from pathlib import Path
 Work = Callable[..., int]
 
 
-def huey(folder: Path) -> Work:
+def huey(directory: Path) -> Work:
     """Enqueue and dequeue items on huey's SQLite queue, with `callers` threads and full durability."""
     from huey.storage import SqliteStorage
 
-    storage = SqliteStorage("bench", filename=str(folder / "huey.db"), fsync=True, timeout=60)
+    storage = SqliteStorage("bench", filename=str(directory / "huey.db"), fsync=True, timeout=60)
 
     def work(callers: int, items: int) -> int:
         def put_and_take() -> None:
@@ -38,11 +38,13 @@ def huey(folder: Path) -> Work:
     return work
 
 
-def dbos(folder: Path) -> Work:
+def dbos(directory: Path) -> Work:
     """Run single-step workflows through a DBOS queue on SQLite."""
     from dbos import DBOS
 
-    DBOS(config={"name": "bench", "system_database_url": f"sqlite:///{folder / 'dbos.db'}", "run_admin_server": False})
+    DBOS(
+        config={"name": "bench", "system_database_url": f"sqlite:///{directory / 'dbos.db'}", "run_admin_server": False}
+    )
 
     @DBOS.step()
     def touch() -> str:
@@ -63,11 +65,11 @@ def dbos(folder: Path) -> Work:
     return work
 
 
-def procrastinate(folder: Path) -> Work:
+def procrastinate(directory: Path) -> Work:
     """Defer a batch of no-op tasks, and run them 32 at a time. The file `url` contains the database URL."""
     from procrastinate import App, PsycopgConnector
 
-    app, loop = App(connector=PsycopgConnector(conninfo=(folder / "url").read_text())), asyncio.new_event_loop()
+    app, loop = App(connector=PsycopgConnector(conninfo=(directory / "url").read_text())), asyncio.new_event_loop()
 
     @app.task(name="touch")
     async def touch() -> str:
@@ -84,8 +86,8 @@ def procrastinate(folder: Path) -> Work:
     return work
 
 
-def main(name: str, folder: str) -> None:
-    work = {"huey": huey, "dbos": dbos, "procrastinate": procrastinate}[name](Path(folder))
+def main(name: str, directory: str) -> None:
+    work = {"huey": huey, "dbos": dbos, "procrastinate": procrastinate}[name](Path(directory))
     print(importlib.metadata.version(name), flush=True)
     for line in sys.stdin:
         print(work(*map(int, line.split())), flush=True)

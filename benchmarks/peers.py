@@ -30,13 +30,13 @@ class Peer:
 
 
 @contextmanager
-def peer(name: str, folder: Path) -> Iterator[Peer | str]:
+def peer(name: str, directory: Path) -> Iterator[Peer | str]:
     """Start a peer with its files in the given directory. Yields the reason instead if it cannot be started."""
     python = os.environ.get("RMCTL_PEERS")
     if not python:
         yield "RMCTL_PEERS is not set"
         return
-    argv = [python, "-I", str(SIDES), name, str(folder)]
+    argv = [python, "-I", str(SIDES), name, str(directory)]
     process = subprocess.Popen(
         argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     )

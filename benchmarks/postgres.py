@@ -42,13 +42,15 @@ UPSERT = "INSERT INTO meta VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET valu
 class Reconciler:
     """The store and the manager of one server."""
 
-    def __init__(self, url: str, folder: Path) -> None:
+    def __init__(self, url: str, directory: Path) -> None:
         environment, membership = Threads(), None
-        self.store = postgres.open_store(url, folder, environment) if url else Store.open(folder, environment, WATCHES)
+        self.store = (
+            postgres.open_store(url, directory, environment) if url else Store.open(directory, environment, WATCHES)
+        )
         if isinstance(self.store, SharedStore):
-            server = Server(self.store.server, folder.name, "", "", environment.now())
+            server = Server(self.store.server, directory.name, "", "", environment.now())
             membership = Membership(self.store, environment, server)
-        self._names = (f"{folder.name}-{number}" for number in itertools.count())
+        self._names = (f"{directory.name}-{number}" for number in itertools.count())
         self._open: set[str] = set()
         self._done = environment.signal()
         self.store.subscribe(self._count)
@@ -77,14 +79,14 @@ class Reconciler:
 _reconciler = cache(Reconciler)
 
 
-def _run(url: str, folder: Path, cycles: int) -> int:
-    return _reconciler(url, folder).run(cycles)
+def _run(url: str, directory: Path, cycles: int) -> int:
+    return _reconciler(url, directory).run(cycles)
 
 
-def _servers(stack: ExitStack, url: str, folder: Path, count: int) -> Callable[[], int]:
+def _servers(stack: ExitStack, url: str, directory: Path, count: int) -> Callable[[], int]:
     """Start one process per server. Returns a function that runs a round on all of them concurrently."""
     start = partial(ProcessPoolExecutor, 1, get_context("spawn"), configure_like_server)
-    processes = {folder / f"s{number}": stack.enter_context(start()) for number in range(count)}
+    processes = {directory / f"s{number}": stack.enter_context(start()) for number in range(count)}
 
     def work() -> int:
         rounds = [process.submit(_run, url, directory, CYCLES // count) for directory, process in processes.items()]
@@ -100,9 +102,9 @@ def _callers(write: Callable[[int, int], object]) -> int:
     return CALLERS * WRITES
 
 
-def _writes(url: str, folder: Path) -> Result:
+def _writes(url: str, directory: Path) -> Result:
     with ExitStack() as stack:
-        store = stack.enter_context(closing(postgres.open_store(url, folder, Threads())))
+        store = stack.enter_context(closing(postgres.open_store(url, directory, Threads())))
         drivers = [stack.enter_context(psycopg.connect(url, autocommit=True)) for _ in range(CALLERS)]
         raw, ours = interleaved(
             ROUNDS,
@@ -116,15 +118,15 @@ def _writes(url: str, folder: Path) -> Result:
 def measure() -> Iterator[Result]:
     with ExitStack() as stack:
         database = stack.enter_context(closing(postgres.Postgres()))
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        yield _writes(database.create(), folder / "writes")
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        yield _writes(database.create(), directory / "writes")
         sides = {
-            "SQLite": _servers(stack, "", folder / "file", 1),
-            "one server": _servers(stack, database.create(), folder / "one", 1),
-            "three servers": _servers(stack, database.create(), folder / "three", 3),
+            "SQLite": _servers(stack, "", directory / "file", 1),
+            "one server": _servers(stack, database.create(), directory / "one", 1),
+            "three servers": _servers(stack, database.create(), directory / "three", 3),
         }
-        (folder / "url").write_text(database.create())
-        other = stack.enter_context(peer("procrastinate", folder))
+        (directory / "url").write_text(database.create())
+        other = stack.enter_context(peer("procrastinate", directory))
         if isinstance(other, Peer):
             sides[f"procrastinate {other.version}"] = lambda: other.work(CYCLES)
         else:

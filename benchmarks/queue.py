@@ -35,9 +35,9 @@ class Items:
     A commit hook leases items in each transaction that enqueues some, as the server does for custom kinds.
     """
 
-    def __init__(self, folder: Path, backlog: int = 0) -> None:
+    def __init__(self, directory: Path, backlog: int = 0) -> None:
         self._environment = Threads()
-        self.store = Store.open(folder, self._environment, WATCHES)
+        self.store = Store.open(directory, self._environment, WATCHES)
         self._names = itertools.count()
         self._claims: deque[queue.QueueClaim] = deque()
         for _ in range(0, backlog, FILL):
@@ -73,8 +73,8 @@ class Items:
 
 
 def measure() -> Iterator[Result]:
-    with tempfile.TemporaryDirectory() as folder, peer("huey", Path(folder)) as huey:
-        items = Items(Path(folder) / "data")
+    with tempfile.TemporaryDirectory() as directory, peer("huey", Path(directory)) as huey:
+        items = Items(Path(directory) / "data")
         for callers, per_caller, min_ratio in CALLERS:
             yield _against(huey, items, callers, per_caller, min_ratio)
         callers, per_caller, _ = CALLERS[-1]
@@ -96,8 +96,8 @@ def _against(huey: Peer | str, items: Items, callers: int, per_caller: int, min_
 
 def _against_backlog() -> Result:
     """Compare the throughput of eight callers under a long backlog and a short one."""
-    with tempfile.TemporaryDirectory() as folder:
-        short, long = Items(Path(folder) / "short", SHORT), Items(Path(folder) / "long", BACKLOG)
+    with tempfile.TemporaryDirectory() as directory:
+        short, long = Items(Path(directory) / "short", SHORT), Items(Path(directory) / "long", BACKLOG)
         sides: list[Callable[[], int]] = [partial(side.work, 8, 40) for side in (short, long)]
         few, many = interleaved(ROUNDS, *sides)
         short.store.close()

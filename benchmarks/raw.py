@@ -9,9 +9,9 @@ from pathlib import Path
 BATCH = 300
 
 
-def raw_store(folder: Path) -> sqlite3.Connection:
+def raw_store(directory: Path) -> sqlite3.Connection:
     """A database with one row, and with the same durability as the store."""
-    raw = sqlite3.connect(folder / "raw.db", isolation_level=None, check_same_thread=False)
+    raw = sqlite3.connect(directory / "raw.db", isolation_level=None, check_same_thread=False)
     for statement in (
         "PRAGMA journal_mode=WAL",
         "PRAGMA synchronous=FULL",

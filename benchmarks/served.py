@@ -30,7 +30,7 @@ from rmctl.resources.kinds.pool import Disconnect
 from rmctl.store.nodes import list_instances
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.fake_agents import prepare_folder
+from tests.support.fake_agents import prepare_directory
 from tests.support.fake_workers import Workers
 from tests.support.fleet import Fleet, a_fleet
 
@@ -201,17 +201,17 @@ async def served(
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     names = [f"node-{number}" for number in range(nodes)]
     with a_fleet() as fleet:
-        address, behaviours = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
+        address, behaviours = f"unix:{fleet.directory}/agents.sock", dict.fromkeys(names, "obeys")
         workers = Workers(
             address, behaviours, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).heartbeat_interval_seconds
         )
         if jobs:
-            fill_folder(fleet.folder, nodes, vcpu, jobs)
-            _assign_instances(fleet.folder, workers)
+            fill_directory(fleet.directory, nodes, vcpu, jobs)
+            _assign_instances(fleet.directory, workers)
         else:
-            prepare_folder(fleet.folder, names)
+            prepare_directory(fleet.directory, names)
         pid = await _start_server(fleet)
-        with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
+        with closing(sqlite3.connect(f"file:{fleet.directory}/state.db?mode=ro", uri=True)) as database:
             server = ServerUnderTest(fleet, pid, workers, database)
             if disconnect is not None:
                 await server.apply([document("pool", "default", {**a_pool(), "disconnect": disconnect})])
@@ -228,21 +228,21 @@ def _bundle(jobs: int) -> Document:
 async def _start_server(fleet: Fleet) -> int:
     """Start the server, and return its PID once it is ready."""
     server = await asyncio.to_thread(fleet.server)
-    assert "ready" in server.line, (fleet.folder / "server.log").read_text()
+    assert "ready" in server.line, (fleet.directory / "server.log").read_text()
     return server.popen.pid
 
 
-def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
+def fill_directory(directory: Path, nodes: int, vcpu: float, jobs: int) -> None:
     """Create a server data directory with `jobs` running jobs."""
-    with closing(SingleThreadedServer(folder, nodes, vcpu)) as server:
+    with closing(SingleThreadedServer(directory, nodes, vcpu)) as server:
         for first in range(0, jobs, BATCH):
             server.run(min(BATCH, jobs - first))
         server.wait(SETTLE_SECONDS)
         Housekeeping(server.store, server.clock, Retention(), CHORES).run_due()
 
 
-def _assign_instances(folder: Path, workers: Workers) -> None:
-    with closing(Store.open(folder, Threads(), WATCHES)) as store, store.read() as tx:
+def _assign_instances(directory: Path, workers: Workers) -> None:
+    with closing(Store.open(directory, Threads(), WATCHES)) as store, store.read() as tx:
         for instance in list_instances(tx):
             workers.workers[instance.node].inherit("default", instance_to_wire(instance))
 

@@ -46,16 +46,16 @@ SELECT_PAGE = (
 class PopulatedStore:
     """A store with many templates, and a plain sqlite3 connection to its database."""
 
-    def __init__(self, folder: Path, rows: int) -> None:
+    def __init__(self, directory: Path, rows: int) -> None:
         self.rows = rows
-        self.folder = folder
-        self.store = Store.open(folder, Threads(), WATCHES)
+        self.directory = directory
+        self.store = Store.open(directory, Threads(), WATCHES)
         self.random = Random(rows)
         first = self.store.write(lambda tx: resources.create(tx, ref(0), DOCUMENT))
         for start in range(1, rows, FILL):
             self.store.write(partial(_copy, first=first, numbers=range(start, min(start + FILL, rows))))
         self.store._writing.driver.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        self.raw = sqlite3.connect(folder / DATABASE, isolation_level=None)
+        self.raw = sqlite3.connect(directory / DATABASE, isolation_level=None)
         self._step = itertools.count()
         self.waits: list[float] = []
 
@@ -76,9 +76,9 @@ class PopulatedStore:
 
 def measure(rows: int = ROWS) -> Iterator[Result]:
     """The goals are for a million rows: `size=1000000`."""
-    with tempfile.TemporaryDirectory() as folder:
-        many = PopulatedStore(Path(folder) / "many", rows)
-        few = PopulatedStore(Path(folder) / "few", BASELINE_ROWS)
+    with tempfile.TemporaryDirectory() as directory:
+        many = PopulatedStore(Path(directory) / "many", rows)
+        few = PopulatedStore(Path(directory) / "few", BASELINE_ROWS)
         label = f"size: {rows:,}"
         yield _gets(f"{label} get", many)
         yield _pages(f"{label} page", many)
@@ -86,7 +86,7 @@ def measure(rows: int = ROWS) -> Iterator[Result]:
         share = large / small
         text_ = f"{share:.2f} × the rate at {BASELINE_ROWS:,} ({large:.0f} of {small:.0f}/s)"
         yield Result(f"{label} update", text_, "≥ 0.5 ×", share >= 0.5)
-        log = (many.folder / f"{DATABASE}-wal").stat().st_size / 2**20
+        log = (many.directory / f"{DATABASE}-wal").stat().st_size / 2**20
         tail_ms = percentile(many.waits, 0.999) * 1e3
         ok = log <= 64 and tail_ms <= 25
         yield Result(f"{label} log", f"{log:.1f} MB, write p99.9 {tail_ms:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)

@@ -31,8 +31,8 @@ class Starter:
     """Starts single-job bundles sequentially on one node."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self._client = Client(Address("unix", str(fleet.folder / "rmctl.sock")))
-        self._instances = fleet.folder / "agents" / "mybox" / "instances"
+        self._client = Client(Address("unix", str(fleet.directory / "rmctl.sock")))
+        self._instances = fleet.directory / "agents" / "mybox" / "instances"
         self._seen: set[str] = set()
         self._number = 0
 
@@ -102,7 +102,7 @@ def _result(name: str, starts: list[float], shims: list[float]) -> Result:
 @contextmanager
 def _changes(fleet: Fleet) -> Iterator[None]:
     """Change a resource at a constant rate in the background."""
-    client, done = Client(Address("unix", str(fleet.folder / "rmctl.sock"))), threading.Event()
+    client, done = Client(Address("unix", str(fleet.directory / "rmctl.sock"))), threading.Event()
     template: Document = {
         "apiVersion": "rmctl/v1",
         "kind": "template",

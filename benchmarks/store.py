@@ -24,10 +24,10 @@ ROUNDS = 7
 
 
 def measure() -> list[Result]:
-    with tempfile.TemporaryDirectory() as folder:
-        store = Store.open(Path(folder), Threads(), WATCHES)
+    with tempfile.TemporaryDirectory() as directory:
+        store = Store.open(Path(directory), Threads(), WATCHES)
         store.write(lambda tx: tx.write(text("INSERT INTO meta VALUES ('n', 0)")))
-        raw = raw_store(Path(folder))
+        raw = raw_store(Path(directory))
         waits: list[float] = []
         baseline, single, eight, many = interleaved(
             ROUNDS,

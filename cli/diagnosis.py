@@ -10,7 +10,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, NamedTuple
 
-from rmctl.cli.client.address import data_folder
+from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
 from rmctl.cli.views.wire import parse_timestamp
@@ -166,21 +166,23 @@ def server_clock(facts: dict[str, Any], now: float) -> Finding:
 
 def stopped_server(session: Session, data: Path | None, unreachable: str) -> list[Finding]:
     """Check a data directory whose server is unreachable or intentionally stopped."""
-    folder = (data or data_folder()).absolute()
+    directory = (data or data_directory()).absolute()
     findings = [Finding("FAIL", "server", unreachable)] if unreachable else []
     if data is None and session.address.scheme != "unix":
         return findings
-    if not (folder / "state.db").exists():
-        return [*findings, Finding("warn", "database", f"{folder} contains no database")]
+    if not (directory / "state.db").exists():
+        return [*findings, Finding("warn", "database", f"{directory} contains no database")]
     from rmctl.store import diagnosis
 
-    state, message = diagnosis.check(folder)
+    state, message = diagnosis.check(directory)
     return [*findings, Finding(state, "database", message)]
 
 
 def machine(session: Session, facts: dict[str, Any] | None, data: Path | None) -> list[Finding]:
-    folder = Path(str(facts["data"])) if facts is not None and facts.get("data") else (data or data_folder()).absolute()
-    return [_python(), *_import_paths(), *_permissions(folder), *_contexts(session)]
+    directory = (
+        Path(str(facts["data"])) if facts is not None and facts.get("data") else (data or data_directory()).absolute()
+    )
+    return [_python(), *_import_paths(), *_permissions(directory), *_contexts(session)]
 
 
 def _python() -> Finding:
@@ -206,7 +208,7 @@ def _import_paths() -> Iterator[Finding]:
         yield Finding("ok", "imports", str(home))
 
 
-def _permissions(folder: Path) -> Iterator[Finding]:
+def _permissions(directory: Path) -> Iterator[Finding]:
     for name, allowed in (
         ("", 0o700),
         ("rmctl.sock", 0o600),
@@ -214,7 +216,7 @@ def _permissions(folder: Path) -> Iterator[Finding]:
         ("state.db", 0o600),
         ("secrets", 0o700),
     ):
-        path = folder / name if name else folder
+        path = directory / name if name else directory
         try:
             info = path.stat()
         except OSError:

@@ -153,24 +153,24 @@ spec:
 """
 
 
-def write(folder: Path, kind: str) -> int:
+def write(directory: Path, kind: str) -> int:
     """Write the three files under a directory. Raises UsageProblem if any of them already exists."""
     if not KIND.fullmatch(kind):
         raise UsageError(f'resource-manager "{kind}": must match {KIND.pattern}')
     if find_kind(kind) is not None or kind in RESERVED_NAMES:
         raise UsageError(f"resource-manager {kind}: the name is reserved")
-    substitutions = {"kind": kind, "name": "".join(part.title() for part in kind.split("-")), "root": str(folder)}
+    substitutions = {"kind": kind, "name": "".join(part.title() for part in kind.split("-")), "root": str(directory)}
     files = {
-        folder / ".rm" / "resource-managers" / f"{kind}.resource_manager.py": DEFINITION,
-        folder / "tests" / f"test_{kind.replace('-', '_')}.py": TEST,
-        folder / f"{kind}.yaml": MANIFEST,
+        directory / ".rm" / "resource-managers" / f"{kind}.resource_manager.py": DEFINITION,
+        directory / "tests" / f"test_{kind.replace('-', '_')}.py": TEST,
+        directory / f"{kind}.yaml": MANIFEST,
     }
     existing = [path for path in files if path.exists()]
     if existing:
-        raise UsageError(f"{existing[0].relative_to(folder)}: already exists")
+        raise UsageError(f"{existing[0].relative_to(directory)}: already exists")
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text.format(**substitutions), encoding="utf-8")
-        out(str(path.relative_to(folder)))
+        out(str(path.relative_to(directory)))
     print_info(f"Next: start `rmctl server` in this directory, then run `rmctl apply -f {kind}.yaml --wait`")
     return 0

@@ -13,8 +13,8 @@ from rmctl.cli.commands.explain import field_rows, unwrap_schema
 from rmctl.resources.kind import KindSchema
 from rmctl.resources.registry import BUILT_IN, KINDS
 
-FOLDER = Path(__file__).resolve().parent / "kinds"
-SHIPPED = FOLDER.parents[1] / "controllers" / "definitions" / "shipped" / "resource-managers"
+DIRECTORY = Path(__file__).resolve().parent / "kinds"
+SHIPPED = DIRECTORY.parents[1] / "controllers" / "definitions" / "shipped" / "resource-managers"
 TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end -->\n", re.DOTALL)
 COMMON = ("observedGeneration", "conditions")
 PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
@@ -74,7 +74,7 @@ def _escaped(cell: str) -> str:
 
 def write() -> None:
     for name, kind in PAGES.items():
-        path = FOLDER / f"{name}.md"
+        path = DIRECTORY / f"{name}.md"
         text = path.read_text(encoding="utf-8") if path.exists() else SKELETON.format(name=name)
         path.write_text(page(kind, text), encoding="utf-8")
 

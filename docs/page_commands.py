@@ -79,8 +79,8 @@ def main(arguments: list[str]) -> int:
     pages = [Path(argument).resolve() for argument in arguments if argument != "-v"]
     pages = pages or sorted((ROOT / "docs").glob("*.md"))
     pages = [page for page in pages if blocks(page.read_text(encoding="utf-8"))]
-    with tempfile.TemporaryDirectory(prefix="rmctl-bin-") as folder:
-        program = Path(folder) / "rmctl"
+    with tempfile.TemporaryDirectory(prefix="rmctl-bin-") as directory:
+        program = Path(directory) / "rmctl"
         program.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} -m rmctl "$@"\n', encoding="utf-8")
         program.chmod(0o755)
         with demo() as data, ThreadPoolExecutor(max_workers=2) as pool:
@@ -96,10 +96,10 @@ def main(arguments: list[str]) -> int:
 def demo() -> Iterator[Path]:
     """Start a demo, wait until its examples are in their expected states, and yield its data directory."""
     with tempfile.TemporaryDirectory(prefix="rmctl-docs-") as name:
-        folder = Path(name) / "demo"
-        with claim_workspace(folder) as workspace:
-            processes = Processes(folder, workspace.listen, lambda _line: None)
-            session = Session(Flags(server=f"unix:{folder}/rmctl.sock"))
+        directory = Path(name) / "demo"
+        with claim_workspace(directory) as workspace:
+            processes = Processes(directory, workspace.listen, lambda _line: None)
+            session = Session(Flags(server=f"unix:{directory}/rmctl.sock"))
             try:
                 processes.start_server()
                 for path in sorted(EXAMPLES.glob("*.yaml")):
@@ -108,7 +108,7 @@ def demo() -> Iterator[Path]:
                         start_nodes(session, processes, workspace.subnet)
                 bundle = session.kind("bundle")
                 await_ready(session, [Target(bundle, name) for name in ("hello", "channel")], PAGE_TIMEOUT_SECONDS)
-                yield folder
+                yield directory
             finally:
                 session.client.close()
                 processes.stop()
@@ -118,17 +118,17 @@ def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> boo
     """Run a page's commands, and return True if each exited with the expected code."""
     name, text = str(page.relative_to(ROOT)), page.read_text(encoding="utf-8")
     started = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="rmctl-page-") as folder:
-        page_data = Path(folder) / "data" if OWN_SERVER in text else data
+    with tempfile.TemporaryDirectory(prefix="rmctl-page-") as directory:
+        page_data = Path(directory) / "data" if OWN_SERVER in text else data
         path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {**os.environ, "PATH": path, "RM_DATA": str(page_data)}
-        environment |= {"HOME": folder, "RMCTL_CONFIG": f"{folder}/config.toml"}
+        environment |= {"HOME": directory, "RMCTL_CONFIG": f"{directory}/config.toml"}
         for unwanted in ("RMCTL_SERVER", "RM_JOIN_TOKEN"):
             environment.pop(unwanted, None)
         try:
             result = subprocess.run(
                 ["bash", "-c", script(name, text, verbose=verbose)],
-                cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 text=True, timeout=PAGE_TIMEOUT_SECONDS, check=False,
             )  # fmt: skip
             code, output = result.returncode, result.stdout

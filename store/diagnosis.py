@@ -16,7 +16,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.store import pauses, queue
 from rmctl.store.auth import secrets
 from rmctl.store.db.engine import DATABASE, WAL_LIMIT, file_system, library_warning, network_file_system
-from rmctl.store.db.lock import lock_folder
+from rmctl.store.db.lock import lock_directory
 from rmctl.store.db.schema import check_revision
 from rmctl.store.db.tables import effects, metadata, resources
 from rmctl.store.db.tables import workflow_runs as runs
@@ -54,19 +54,19 @@ def file(store: Store) -> Document:
     if store.engine.name != "sqlite":
         return _describe_postgres(store)
     library: Document = {"library": sqlite3.sqlite_version, "libraryWarning": library_warning()}
-    if store.folder is None:
+    if store.directory is None:
         return library
     frames, checkpointed = _checkpoint(store)
     return {
         **library,
-        "databaseBytes": _bytes(store.folder / DATABASE),
-        "logBytes": _bytes(store.folder / f"{DATABASE}-wal"),
+        "databaseBytes": _bytes(store.directory / DATABASE),
+        "logBytes": _bytes(store.directory / f"{DATABASE}-wal"),
         "logLimitBytes": WAL_LIMIT,
         "logFrames": frames,
         "logFramesDone": checkpointed,
-        "freeBytes": shutil.disk_usage(store.folder).free,
-        "fileSystem": file_system(store.folder),
-        "networkFileSystem": network_file_system(store.folder),
+        "freeBytes": shutil.disk_usage(store.directory).free,
+        "fileSystem": file_system(store.directory),
+        "networkFileSystem": network_file_system(store.directory),
     }
 
 
@@ -97,20 +97,20 @@ def _count(tx: Tx, table: Any) -> int:
     return int(tx.execute(select(func.count()).select_from(table)).scalar_one())
 
 
-def check(folder: Path) -> tuple[str, str]:
+def check(directory: Path) -> tuple[str, str]:
     """Check an offline database. Returns a status (`ok`, `warn` or `FAIL`) and a message."""
     try:
-        lock = lock_folder(folder)
+        lock = lock_directory(directory)
     except Refused as error:
         return "warn", str(error)
     try:
-        check_revision(folder / DATABASE, lock.revision)
-        with closing(sqlite3.connect(folder / DATABASE)) as connection:
+        check_revision(directory / DATABASE, lock.revision)
+        with closing(sqlite3.connect(directory / DATABASE)) as connection:
             verdict = connection.execute("PRAGMA quick_check").fetchone()[0]
             connection.row_factory = sqlite3.Row
             rows = corrupt_refs(connection.execute("SELECT * FROM resources")) if verdict == "ok" else []
     except sqlite3.DatabaseError as error:
-        return "FAIL", f"{folder / DATABASE}: {error}"
+        return "FAIL", f"{directory / DATABASE}: {error}"
     except Refused as error:
         return "FAIL", str(error)
     finally:

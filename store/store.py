@@ -12,7 +12,7 @@ import structlog
 from sqlalchemy import Engine
 
 from rmctl.store.db.engine import DATABASE, READ, check_local_file_system, open_engine
-from rmctl.store.db.lock import FolderLock, lock_folder
+from rmctl.store.db.lock import DirectoryLock, lock_directory
 from rmctl.store.db.schema import Schema, check_revision, prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable
 from rmctl.store.db.writer import CommitHook, Follower, Listener, Request, Writer
@@ -43,12 +43,12 @@ class Store:
         environment: Environment,
         watches: WatchTable,
         *,
-        folder: Path | None = None,
-        lock: FolderLock | None = None,
+        directory: Path | None = None,
+        lock: DirectoryLock | None = None,
     ) -> None:
         self.engine = engine
         self.watches = watches
-        self.folder = folder
+        self.directory = directory
         self._environment = environment
         self._lock = lock
         self._listeners: list[Listener] = []
@@ -68,7 +68,7 @@ class Store:
     @property
     def address(self) -> str:
         """The database's location, for display."""
-        return "memory" if self.folder is None else str(self.folder / DATABASE)
+        return "memory" if self.directory is None else str(self.directory / DATABASE)
 
     @property
     def write_problem(self) -> str:
@@ -83,7 +83,7 @@ class Store:
     @classmethod
     def open(
         cls,
-        folder: Path,
+        directory: Path,
         environment: Environment,
         watches: WatchTable,
         *,
@@ -95,23 +95,23 @@ class Store:
 
         For tests: `migrations` overrides the migrations, and `migrated` is called before each is committed.
         """
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        check_local_file_system(folder)
-        lock = lock_folder(folder)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        check_local_file_system(directory)
+        lock = lock_directory(directory)
         schema = Schema(migrations, migrated)
         try:
-            schema.check(folder / DATABASE, lock.store)
-            lock.record_revision(check_revision(folder / DATABASE, lock.revision))
-            engine = open_engine(folder / DATABASE, synchronous=synchronous)
-            keep = lambda revision: upgrade_backup.create(engine, folder, revision, schema, environment.now())  # noqa: E731
+            schema.check(directory / DATABASE, lock.store)
+            lock.record_revision(check_revision(directory / DATABASE, lock.revision))
+            engine = open_engine(directory / DATABASE, synchronous=synchronous)
+            keep = lambda revision: upgrade_backup.create(engine, directory, revision, schema, environment.now())  # noqa: E731
             lock.record_store_id(schema.prepare(engine, environment, keep=keep))
         except Newer as error:
             lock.release()
-            raise Newer(error.schema, error.known, upgrade_backup.newest(folder, schema)) from None
+            raise Newer(error.schema, error.known, upgrade_backup.newest(directory, schema)) from None
         except BaseException:
             lock.release()
             raise
-        store = cls(engine, environment, watches, folder=folder, lock=lock)
+        store = cls(engine, environment, watches, directory=directory, lock=lock)
         store.subscribe(store._record_revision)
         store.start()
         return store
@@ -172,7 +172,7 @@ class Store:
 
     def _take(self) -> PinnedConnection:
         """Take one of the calling thread's idle connections. A thread needs one per concurrently open snapshot."""
-        if self.folder is None:
+        if self.directory is None:
             return self._writing
         if self._free():
             return self._free().pop()
@@ -214,7 +214,7 @@ class Store:
     def _disconnect(self) -> None:
         for connection in self._readers:
             connection.close()
-        if self.folder is not None:
+        if self.directory is not None:
             self._checkpoint()
         self._writing.close()
 

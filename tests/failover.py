@@ -49,7 +49,7 @@ def lose_two_servers(servers: Servers, random: Random) -> str:
         runs = seconds_until(lambda: bundle in servers.running_bundles())
     print(f"a killed, b hung: agents back in {back.result():.1f} s, new job running after {runs:.1f} s", flush=True)
     ((node,),) = query(servers.url, NODE_OF_NEW_JOB)
-    held_lock = STALLED_SERVER_MESSAGE in (servers.fleets["c"].folder / "server.log").read_text()
+    held_lock = STALLED_SERVER_MESSAGE in (servers.fleets["c"].directory / "server.log").read_text()
     print(f"b held the write lock: {held_lock}; the new job's node was on server {before[node]}", flush=True)
     time.sleep(max(start + HUNG_SECONDS - time.monotonic(), 0))
     servers.resume("b")

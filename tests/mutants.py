@@ -61,8 +61,8 @@ def verdict(tree: Path, mutant: Mutant) -> str:
 
 def main(names: list[str]) -> int:
     mutants = [mutant for mutant in listed() if not names or mutant.name in names]
-    with tempfile.TemporaryDirectory(prefix="rmctl-mutants-") as folder:
-        tree = Path(folder) / "tree"
+    with tempfile.TemporaryDirectory(prefix="rmctl-mutants-") as directory:
+        tree = Path(directory) / "tree"
         shutil.copytree(ROOT, tree, symlinks=True, ignore=IGNORED_FILES)
         suites = sorted({path for mutant in mutants for path in mutant.suite})
         if mutants and run_tests(tree, suites) != PASSED:

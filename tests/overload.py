@@ -110,7 +110,7 @@ def run(cases: list[Case]) -> Iterator[bool]:
 
 
 def connect(fleet: Fleet) -> httpx.Client:
-    transport = httpx.HTTPTransport(uds=str(fleet.folder / "rmctl.sock"), verify=False)
+    transport = httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
     return httpx.Client(transport=transport, base_url="http://rmctl", timeout=120)
 
 

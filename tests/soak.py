@@ -25,7 +25,7 @@ import psutil
 
 from rmctl.api.proto import agent_pb2 as wire
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.fake_agents import prepare_folder
+from tests.support.fake_agents import prepare_directory
 from tests.support.fake_workers import Worker, Workers
 from tests.support.fleet import Fleet, a_fleet
 
@@ -95,7 +95,7 @@ class Completing(Worker):
         )
         self.send(wire.Up(log_tail=tail))
         self._end(start.instance_id, code=0)
-        self._folders.clear()
+        self._directories.clear()
 
 
 def main(words: Sequence[str] | None = None) -> int:
@@ -115,7 +115,7 @@ def main(words: Sequence[str] | None = None) -> int:
             violations = asyncio.run((soak_agent if options.subject == "agent" else soak_server)(fleet, options))
         except Stalled as stalled:
             violations = [f"{stalled}\n{fleet.rmctl('get', 'jobs').out}"]
-        violations += list_logged_errors(fleet.folder)
+        violations += list_logged_errors(fleet.directory)
     print("\n".join(f"VIOLATION: {violation}" for violation in violations) or "ok")
     return 1 if violations else 0
 
@@ -124,7 +124,7 @@ async def soak_agent(fleet: Fleet, options: argparse.Namespace) -> list[str]:
     fleet.server()
     flags = ("--capacity", str(options.parallel), "--engine", "none")
     agent = fleet.agent(NODE, *flags).popen
-    meter, runs, data = Meter(agent.pid), fleet.folder / "runs", fleet.folder / "agents" / NODE
+    meter, runs, data = Meter(agent.pid), fleet.directory / "runs", fleet.directory / "agents" / NODE
     kills, tranches, violations = 0, [], []
 
     async def kill_repeatedly() -> None:
@@ -153,9 +153,9 @@ async def soak_agent(fleet: Fleet, options: argparse.Namespace) -> list[str]:
 
 async def soak_server(fleet: Fleet, options: argparse.Namespace) -> list[str]:
     names = [f"{NODE}-{number}" for number in range(4)]
-    prepare_folder(fleet.folder, names)
+    prepare_directory(fleet.directory, names)
     meter, tranches = Meter(fleet.server().popen.pid), []
-    workers = Workers(f"unix:{fleet.folder}/agents.sock", {})
+    workers = Workers(f"unix:{fleet.directory}/agents.sock", {})
     workers.workers = {name: Completing(name, "obeys", options.parallel) for name in names}
     async with workers.running():
         async for tranche in churn(fleet, options, meter, "true"):
@@ -169,9 +169,9 @@ async def churn(fleet: Fleet, options: argparse.Namespace, meter: Meter, script:
     """Create bundles, and delete each once it completes. A tranche ends when all are gone. Raises Stalled."""
     entry = a_job_entry(command=["sh", "-c", script], requirements={"requiredCapacity": 0.1})
     spec = a_bundle(entry, pool="default")
-    transport = httpx.AsyncHTTPTransport(uds=str(fleet.folder / "rmctl.sock"))
+    transport = httpx.AsyncHTTPTransport(uds=str(fleet.directory / "rmctl.sock"))
     created = gone = 0
-    with closing(sqlite3.connect(f"{(fleet.folder / 'state.db').as_uri()}?mode=ro", uri=True)) as database:
+    with closing(sqlite3.connect(f"{(fleet.directory / 'state.db').as_uri()}?mode=ro", uri=True)) as database:
         async with httpx.AsyncClient(transport=transport, timeout=STALL_SECONDS) as client:
             for number in range(1, options.tranches + 1):
                 first, last, progress_at = created, options.jobs * number // options.tranches, time.monotonic()
@@ -229,8 +229,8 @@ async def list_leftovers(data: Path) -> list[str]:
     return [f"{path.relative_to(data)} was not removed" for path in left]
 
 
-def list_logged_errors(folder: Path) -> list[str]:
-    lines = [(log.name, line) for log in sorted(folder.glob("*.log")) for line in log.read_text().splitlines()]
+def list_logged_errors(directory: Path) -> list[str]:
+    lines = [(log.name, line) for log in sorted(directory.glob("*.log")) for line in log.read_text().splitlines()]
     return [f"{name}: {line}" for name, line in lines if '"level": "error"' in line or "Traceback" in line]
 
 

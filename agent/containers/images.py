@@ -358,8 +358,8 @@ def list_sockets(setting: str, environment: Mapping[str, str]) -> tuple[Path, ..
     if address:
         path = _socket_path(address)
         return () if path is None else (path,)
-    folder = environment.get("XDG_RUNTIME_DIR")
-    user_sockets = () if not folder else tuple(Path(folder, name) for name in USER_SOCKETS)
+    directory = environment.get("XDG_RUNTIME_DIR")
+    user_sockets = () if not directory else tuple(Path(directory, name) for name in USER_SOCKETS)
     return (*user_sockets, *SYSTEM_SOCKETS)
 
 

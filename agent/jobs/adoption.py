@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 
 import structlog
 
-from rmctl.agent.jobs.folders import ExitFile, InstanceDirectory, JobProcessRecord
+from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory, JobProcessRecord
 from rmctl.agent.jobs.launch import last_shim_error
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (
@@ -60,85 +60,85 @@ def exited(facts: Instance, exit_record: ExitFile) -> Instance:
     return replace(facts, state="exited", **asdict(exit_record))
 
 
-def read_instance(folder: InstanceDirectory, node: str) -> StoredInstance | None:
+def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | None:
     """Load an instance from its directory, or return None if it never ran. Blocks while a shim is starting the job."""
-    document = folder.read_request()
+    document = directory.read_request()
     if document is None:
         return None
     request = from_document(document)
-    alive = _is_shim_running(folder)
-    job = folder.job()
+    alive = _is_shim_running(directory)
+    job = directory.job()
     if job is None:
         return None
     facts = replace(initial_facts(request, node), state="running", pid=job.pid, started_at=job.at, at=job.at)
-    ready_at = folder.ready_at()
+    ready_at = directory.ready_at()
     if ready_at is not None:
         facts = replace(facts, state="ready", ready_at=ready_at, at=ready_at)
-    readiness = read_json(folder.path / READINESS_FILE)
+    readiness = read_json(directory.path / READINESS_FILE)
     if readiness is not None:
         facts = replace(facts, ready=readiness["ready"], not_ready_detail=readiness["detail"])
-    progress = folder.handover()
+    progress = directory.handover()
     if progress is not None:
         facts = replace(facts, handover=progress["ready"])
-    if not alive and needs_container_removal(folder, request):
+    if not alive and needs_container_removal(directory, request):
         return StoredInstance(request, replace(facts, state="stopping", at=time.time()))
     if not alive:
-        return StoredInstance(request, exited(facts, determine_exit(folder)))
-    if folder.stop_requested or not exists(job.pid):  # the shim is still cleaning up
+        return StoredInstance(request, exited(facts, determine_exit(directory)))
+    if directory.stop_requested or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
     return StoredInstance(request, facts)
 
 
-def save_readiness(folder: InstanceDirectory, *, ready: bool, detail: str) -> None:
+def save_readiness(directory: InstanceDirectory, *, ready: bool, detail: str) -> None:
     """Record that a ready instance has started failing its readiness probe, or has recovered."""
     try:
-        replace_json(folder.path / READINESS_FILE, {"ready": ready, "detail": detail})
+        replace_json(directory.path / READINESS_FILE, {"ready": ready, "detail": detail})
     except OSError as error:
-        log.warning("cannot write an instance's readiness state", instance=folder.path.name, error=str(error))
+        log.warning("cannot write an instance's readiness state", instance=directory.path.name, error=str(error))
 
 
-def needs_container_removal(folder: InstanceDirectory, request: StartRequest) -> bool:
+def needs_container_removal(directory: InstanceDirectory, request: StartRequest) -> bool:
     """Return True if the shim was killed but its container may still be running, which a reboot rules out."""
-    shim = folder.shim()
-    return bool(request.image) and folder.exit() is None and shim is not None and shim.boot_id == boot_id()
+    shim = directory.shim()
+    return bool(request.image) and directory.exit() is None and shim is not None and shim.boot_id == boot_id()
 
 
-def _is_shim_running(folder: InstanceDirectory) -> bool:
+def _is_shim_running(directory: InstanceDirectory) -> bool:
     """Return True if the shim and its job are running. Blocks until the shim has recorded the job."""
-    while folder.exit() is None and folder.is_shim_running():
-        shim = folder.shim()
-        if shim is not None and shim.boot_id == boot_id() and folder.job() is not None:
+    while directory.exit() is None and directory.is_shim_running():
+        shim = directory.shim()
+        if shim is not None and shim.boot_id == boot_id() and directory.job() is not None:
             return True
         time.sleep(POLL_SECONDS)
     return False
 
 
-def determine_exit(folder: InstanceDirectory) -> ExitFile:
+def determine_exit(directory: InstanceDirectory) -> ExitFile:
     """Determine how an instance exited. Kills processes that outlived the shim, and stores the result if possible."""
-    written = folder.exit()
+    written = directory.exit()
     if written is not None:
         return written
-    job, shim = folder.job(), folder.shim()
+    job, shim = directory.job(), directory.shim()
     if shim is not None and shim.boot_id != boot_id():
         exit_record = _exit_by_reboot(job)
     else:
-        _kill_remaining(folder.path.name, job)
+        _kill_remaining(directory.path.name, job)
         ran_seconds = 0.0 if job is None else max(0.0, boottime() - job.started)
-        exit_record = _exit_with_shim(folder, ran_seconds)
-    exit_record = replace(exit_record, cause=folder.recorded_cause() or exit_record.cause)
+        exit_record = _exit_with_shim(directory, ran_seconds)
+    exit_record = replace(exit_record, cause=directory.recorded_cause() or exit_record.cause)
     try:
-        folder.set_exit(exit_record)
+        directory.set_exit(exit_record)
     except OSError as error:
-        log.warning("cannot write an instance's exit record", instance=folder.path.name, error=str(error))
+        log.warning("cannot write an instance's exit record", instance=directory.path.name, error=str(error))
     return exit_record
 
 
-def _exit_with_shim(folder: InstanceDirectory, ran_seconds: float) -> ExitFile:
+def _exit_with_shim(directory: InstanceDirectory, ran_seconds: float) -> ExitFile:
     """Build the exit record for a shim that left none. If the shim crashed, the job's exit status is unknown."""
-    error = last_shim_error(folder)
+    error = last_shim_error(directory)
     if not error:
         return ExitFile(None, int(signal.SIGKILL), time.time(), ran_seconds, SHIM_LOST, "shimLost")
-    log.error("a shim crashed; see shim.err in the instance's directory", path=str(folder.path), error=error)
+    log.error("a shim crashed; see shim.err in the instance's directory", path=str(directory.path), error=error)
     return ExitFile(None, None, time.time(), ran_seconds, shim_failed(error), "internalError")
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.shim.processes import STOPPED, boottime, signal_each, start_time
 from rmctl.agent.start_request import from_document
@@ -22,8 +22,8 @@ SHUTDOWN_MARGIN_SECONDS = 15.0
 def stop_all(data: Path, *, grace: float = 5.0) -> int:
     """Stop all jobs in a data directory within about `grace` seconds, and return how many were running."""
     running = _running(data)
-    for folder in running:
-        folder.request_stop("stopped", STOPPED, grace)
+    for directory in running:
+        directory.request_stop("stopped", STOPPED, grace)
     _terminate(running, timeout=float("inf"))
     SecretMemory(data).sweep(())
     return len(running)
@@ -32,14 +32,14 @@ def stop_all(data: Path, *, grace: float = 5.0) -> int:
 def shut_down(data: Path) -> list[str]:
     """Stop all jobs concurrently, each with its own grace period. Return the instances that did not exit in time."""
     running, longest = _running(data), 0.0
-    for folder in running:
-        request = folder.read_request()
+    for directory in running:
+        request = directory.read_request()
         grace = 0.0 if request is None else from_document(request).stop_grace_seconds
         longest = max(longest, grace)
-        if not folder.stop_requested:
+        if not directory.stop_requested:
             with suppress(OSError):  # without a stop request, the shim still treats SIGTERM as a shutdown
-                folder.request_stop("nodeShutdown", NODE_SHUTDOWN, grace)
-    remaining = [folder.path.name for folder in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
+                directory.request_stop("nodeShutdown", NODE_SHUTDOWN, grace)
+    remaining = [directory.path.name for directory in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
     SecretMemory(data).sweep(remaining)
     return remaining
 
@@ -47,20 +47,22 @@ def shut_down(data: Path) -> list[str]:
 def _running(data: Path) -> list[InstanceDirectory]:
     root = data / "instances"
     return [
-        folder
+        directory
         for path in (root.iterdir() if root.is_dir() else ())
-        if (folder := InstanceDirectory(path)).is_shim_running()
+        if (directory := InstanceDirectory(path)).is_shim_running()
     ]
 
 
-def _terminate(folders: Sequence[InstanceDirectory], *, timeout: float) -> Sequence[InstanceDirectory]:
+def _terminate(directories: Sequence[InstanceDirectory], *, timeout: float) -> Sequence[InstanceDirectory]:
     """Send SIGTERM to each shim once it has recorded its PID. Return those still running after the timeout."""
     deadline, signalled = boottime() + timeout, set()
-    while (folders := [folder for folder in folders if folder.is_shim_running()]) and boottime() < deadline:
-        for folder in folders:
-            shim = None if folder in signalled else folder.shim()
+    while (
+        directories := [directory for directory in directories if directory.is_shim_running()]
+    ) and boottime() < deadline:
+        for directory in directories:
+            shim = None if directory in signalled else directory.shim()
             if shim is not None and start_time(shim.pid) == shim.start_time:
                 signal_each([shim.pid], signal.SIGTERM)
-                signalled.add(folder)
+                signalled.add(directory)
         time.sleep(POLL_SECONDS)
-    return folders
+    return directories

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rmctl.agent.containers.runner import LOG_BYTES
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
-from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import ISOLATED_PYTHON, ROOT
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.records.images import JOB_FOLDER, split_mode
+from rmctl.resources.records.images import JOB_DIRECTORY, split_mode
 
 CODE = """\
 import sys
@@ -45,7 +45,7 @@ def runner_input(
     `engine` is the engine's socket, and `image` is a name that the engine can resolve. `binds` lists the agent
     directories to mount, in the engine's API format. `own` is the instance directory.
     """
-    labels = {OWNER: owner, JOB: request.folder_name}
+    labels = {OWNER: owner, JOB: request.directory_name}
     return json.dumps(
         {
             "socket": str(engine),
@@ -69,7 +69,7 @@ def named_volumes(request: StartRequest) -> list[str]:
 
 def volume_name(request: StartRequest, name: str) -> str:
     """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
-    return f"{request.folder_name}.{name}"
+    return f"{request.directory_name}.{name}"
 
 
 def settings_of(
@@ -111,7 +111,7 @@ def settings_of(
         settings["Cmd"] = list(request.command)
     if request.working_dir != ".":
         absolute = request.working_dir.startswith("/")
-        settings["WorkingDir"] = request.working_dir if absolute else f"{JOB_FOLDER}/{request.working_dir}"
+        settings["WorkingDir"] = request.working_dir if absolute else f"{JOB_DIRECTORY}/{request.working_dir}"
     return settings
 
 
@@ -127,8 +127,8 @@ def _relabelled(bind: str) -> str:
 def _bind(request: StartRequest, path: str, source: str) -> str:
     if not source.startswith("/"):
         return f"{volume_name(request, source)}:{path}"
-    folder, mode = split_mode(source)
-    return f"{folder}:{path}{mode}"
+    directory, mode = split_mode(source)
+    return f"{directory}:{path}{mode}"
 
 
 def _container_port(request: StartRequest, port: str) -> str:

@@ -92,7 +92,7 @@ def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> tuple[subprocess.Pop
             process = subprocess.Popen(
                 (*target.wrapper, *argv),
                 env={**target.env, EXEC_ID: exec_id},
-                cwd=target.folder,
+                cwd=target.directory,
                 stdin=pipe,
                 stdout=pipe,
                 stderr=pipe,

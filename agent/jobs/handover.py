@@ -29,8 +29,8 @@ from rmctl.agent.errors import (
     NOT_READY,
     NOT_RUNNING,
 )
-from rmctl.agent.jobs.folders import InstanceDirectory
-from rmctl.agent.shim.files import PRIVATE_FOLDER
+from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY
 from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources.canonical_json import Document
@@ -144,11 +144,11 @@ def _abbreviate(value: object) -> str:
     return text if len(text) <= 40 else f"{text[:40]}…"
 
 
-def socket_folder(data: Path) -> Path:
+def socket_directory(data: Path) -> Path:
     """Return the directory for job sockets: in the data directory, or in /tmp if the paths would be too long."""
-    folder = data / "sockets"
-    if len(os.fsencode(folder)) + 1 + NAME_LENGTH <= SOCKET_PATH_BYTES:
-        return folder
+    directory = data / "sockets"
+    if len(os.fsencode(directory)) + 1 + NAME_LENGTH <= SOCKET_PATH_BYTES:
+        return directory
     return Path("/tmp", f"rmctl-{os.getuid()}-{_digest(os.fsencode(data))}")  # noqa: S108 (open_socket checks it)
 
 
@@ -157,15 +157,15 @@ def socket_path(data: Path, instance: str, *, in_container: bool = False) -> Pat
 
     A container's socket gets its own directory, which is mounted so that a restarted agent can recreate the socket.
     """
-    name, folder = _digest(instance.encode()), socket_folder(data)
-    return folder / name[: -len(f"/{SOCKET}")] / SOCKET if in_container else folder / name
+    name, directory = _digest(instance.encode()), socket_directory(data)
+    return directory / name[: -len(f"/{SOCKET}")] / SOCKET if in_container else directory / name
 
 
 def remove_sockets(data: Path, instances: Collection[str]) -> None:
     """Remove sockets left by a previous agent, keeping the directories that `instances` may have mounted."""
     mounted = {socket_path(data, instance, in_container=True).parent for instance in instances}
     with suppress(FileNotFoundError):
-        for path in set(socket_folder(data).iterdir()) - mounted:
+        for path in set(socket_directory(data).iterdir()) - mounted:
             if path.is_dir():
                 shutil.rmtree(path, ignore_errors=True)
             else:
@@ -176,12 +176,14 @@ def _digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:NAME_LENGTH]
 
 
-def ensure_private_directory(folder: Path) -> None:
+def ensure_private_directory(directory: Path) -> None:
     """Create the directory, or verify that only this user can access it. Raises OSError."""
-    folder.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-    stat = folder.lstat()
-    if stat.st_uid != os.getuid() or stat.st_mode & 0o777 != PRIVATE_FOLDER:
-        raise PermissionError(f"{folder} is accessible to other users: make the agent's user its owner, with mode 700")
+    directory.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+    stat = directory.lstat()
+    if stat.st_uid != os.getuid() or stat.st_mode & 0o777 != PRIVATE_DIRECTORY:
+        raise PermissionError(
+            f"{directory} is accessible to other users: make the agent's user its owner, with mode 700"
+        )
 
 
 class Handover:
@@ -193,7 +195,7 @@ class Handover:
 
     def __init__(
         self,
-        folder: InstanceDirectory,
+        directory: InstanceDirectory,
         path: Path,
         report: Callable[[str], Awaitable[None]],
         *,
@@ -201,15 +203,15 @@ class Handover:
         in_container: bool = False,
         response_timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._path = path
         self._report = report
         self._takes_over = takes_over
         self._in_container = in_container
-        self._folders = (path.parent, path.parent.parent) if in_container else (path.parent,)
+        self._directories = (path.parent, path.parent.parent) if in_container else (path.parent,)
         """The socket's own directory, followed by the directory for all sockets if that is different."""
         self._response_timeout_seconds = response_timeout_seconds
-        self.progress = HandoverProgress(**(folder.handover() or {}))
+        self.progress = HandoverProgress(**(directory.handover() or {}))
         self._server: asyncio.Server | None = None
         self._connection: JobConnection | None = None
         self._was_connected = False
@@ -224,14 +226,14 @@ class Handover:
         """Open the socket if necessary. Return False on failure, in which case the job cannot hand over."""
         if self._server is None and not self._ended:
             try:
-                ensure_private_directory(self._folders[-1])
+                ensure_private_directory(self._directories[-1])
                 self._path.parent.mkdir(exist_ok=True)
                 self._server = await asyncio.start_unix_server(self._serve_connection, self._path)
                 if self._in_container:  # may run as another user; the parent directory restricts access
                     self._path.parent.chmod(0o755)
                     self._path.chmod(0o666)
             except OSError as error:
-                log.warning("cannot open a job's socket", instance=self._folder.path.name, error=str(error))
+                log.warning("cannot open a job's socket", instance=self._directory.path.name, error=str(error))
         return self._server is not None
 
     async def watch(self) -> None:
@@ -251,8 +253,8 @@ class Handover:
             self._server.close()
             self._path.unlink(missing_ok=True)
             with suppress(OSError):  # not empty if other jobs have sockets in it
-                for folder in self._folders:
-                    folder.rmdir()
+                for directory in self._directories:
+                    directory.rmdir()
 
     async def pause(self, move: int, payload: str) -> Outcome:
         """Pause the source's output and return its position. If the job does not respond in time, it is resumed."""
@@ -331,7 +333,7 @@ class Handover:
     async def _store(self, progress: HandoverProgress) -> None:
         """Persist the progress before acting on it. Raises OSError."""
         with anyio.CancelScope(shield=True):
-            await to_thread.run_sync(self._folder.set_handover, asdict(progress))
+            await to_thread.run_sync(self._directory.set_handover, asdict(progress))
             self.progress = progress
         self._notify()
 
@@ -377,7 +379,7 @@ class Handover:
             try:
                 text = parse_response(line, response_type)
             except InvalidLine as fault:
-                log.warning("a job sent an invalid line", instance=self._folder.path.name, fault=str(fault))
+                log.warning("a job sent an invalid line", instance=self._directory.path.name, fault=str(fault))
                 connection.reject(str(fault))
                 if is_current and response_type == "paused":
                     self._fault = str(fault)

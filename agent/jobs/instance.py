@@ -20,7 +20,7 @@ from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs import probes
 from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
-from rmctl.agent.jobs.folders import ExitFile, InstanceDirectory
+from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs.handover import Handover
 from rmctl.agent.jobs.masking import EMPTY_MASK, Mask
 from rmctl.agent.jobs.pinning import Pinning
@@ -71,7 +71,7 @@ class JobInstance:
     def __init__(
         self,
         request: StartRequest,
-        folder: InstanceDirectory,
+        directory: InstanceDirectory,
         facts: Instance,
         target: ProbeTarget,
         report: Report,
@@ -82,13 +82,13 @@ class JobInstance:
         started: float = 0.0,
     ) -> None:
         self.request = request
-        self.folder = folder
+        self.directory = directory
         self.facts = facts
         self.target = target
         self.mask = mask
         self.pinning = Pinning()
         self.handover = Handover(
-            folder, socket, self._report_handover, takes_over=request.takes_over, in_container=bool(engine)
+            directory, socket, self._report_handover, takes_over=request.takes_over, in_container=bool(engine)
         )
         self._report = report
         self._engine = engine
@@ -109,15 +109,15 @@ class JobInstance:
         """True if a task has been started to call `run`."""
         self.exit_requested = False
         """True if a restored server has requested the exit, which was acknowledged only before the restore."""
-        self.owner = "" if (folder.path / DISOWNED_FILE).exists() else request.job_uid
+        self.owner = "" if (directory.path / DISOWNED_FILE).exists() else request.job_uid
         """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
         self._inconclusive = ""
         self._watches_exit = False
 
     async def disown(self) -> None:
         """Release ownership of the data, so the next job with this name inherits it. Raises OSError."""
-        if self.owner and self.folder.path.exists():
-            await to_thread.run_sync(replace_json, self.folder.path / DISOWNED_FILE, {})
+        if self.owner and self.directory.path.exists():
+            await to_thread.run_sync(replace_json, self.directory.path / DISOWNED_FILE, {})
         self.owner = ""
 
     def pin(self, pinning: Pinning) -> None:
@@ -130,8 +130,8 @@ class JobInstance:
     def attach(self, pid: int, shim: subprocess.Popen[bytes] | None) -> None:
         """Attach to the running job with this PID. `shim` is its parent process, or None for an adopted instance."""
         self._shim = shim or self._shim
-        shim_record = self.folder.shim()
-        job = self.folder.job()
+        shim_record = self.directory.shim()
+        job = self.directory.job()
         if shim_record is not None and self._shim_pidfd is None:
             self._shim_pidfd = _pidfd(shim_record.pid, shim_record.start_time)
         if job is not None:
@@ -157,7 +157,7 @@ class JobInstance:
                 tasks.start_soon(self._probe_readiness)
                 if self.request.liveness is not None:
                     tasks.start_soon(self._probe_liveness, self.request.liveness)
-                request = read_json(self.folder.path / "stop.json")
+                request = read_json(self.directory.path / "stop.json")
                 if request is not None:
                     self._signal_shim()
                     tasks.start_soon(self._kill_after, request["grace"] + KILL_DELAY_SECONDS)
@@ -167,7 +167,7 @@ class JobInstance:
             self._tasks = None  # from here on `stop` must not start `_kill_after`
         self.handover.close()
         await self._remove_container()
-        exit_record = await to_thread.run_sync(determine_exit, self.folder)
+        exit_record = await to_thread.run_sync(determine_exit, self.directory)
         if self._shim_pidfd is not None:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
@@ -182,9 +182,9 @@ class JobInstance:
 
         The runner is killed first, because it could otherwise start the container after the removal.
         """
-        if self._engine is not None and needs_container_removal(self.folder, self.request):
+        if self._engine is not None and needs_container_removal(self.directory, self.request):
             self._signal_process(signal.SIGKILL)
-        while self._engine is not None and needs_container_removal(self.folder, self.request):
+        while self._engine is not None and needs_container_removal(self.directory, self.request):
             try:
                 await self._engine.call(lambda engine: engine.remove_container(self.request.instance))
             except EngineError as error:
@@ -197,9 +197,9 @@ class JobInstance:
 
     async def store_exit(self, exit_record: ExitFile) -> None:
         """Write the exit record if it is missing, retrying while the disk is full."""
-        while self.folder.path.exists() and self.folder.exit() is None:
+        while self.directory.path.exists() and self.directory.exit() is None:
             with suppress(OSError):
-                await to_thread.run_sync(self.folder.set_exit, exit_record)
+                await to_thread.run_sync(self.directory.set_exit, exit_record)
                 return
             await anyio.sleep(WRITE_RETRY_SECONDS)
 
@@ -207,7 +207,7 @@ class JobInstance:
         """Request a stop and persist it before returning. Repeated calls can only shorten the grace period."""
         if self.ended.is_set():
             return
-        await to_thread.run_sync(self.folder.request_stop, cause, reason, grace)
+        await to_thread.run_sync(self.directory.request_stop, cause, reason, grace)
         self._signal_shim()
         if self.facts.state not in ("stopping", "exited"):
             await self.change(state="stopping")
@@ -229,7 +229,7 @@ class JobInstance:
 
         A reload succeeds if the job is still ready shortly afterwards. Only signalled jobs use a descriptor for this.
         """
-        job = self.folder.job()
+        job = self.directory.job()
         handle = None if job is None else _pidfd(job.pid, job.start_time)
         try:
             if handle is not None:
@@ -245,18 +245,18 @@ class JobInstance:
                 await self.change(state="stopping")
 
     def _process_exists(self) -> bool:
-        job = self.folder.job()
+        job = self.directory.job()
         return job is not None and exists(job.pid)
 
     def _signal_process(self, number: int) -> None:
-        job = self.folder.job()
+        job = self.directory.job()
         if job is not None and start_time(job.pid) == job.start_time:
             signal_each([job.pid], number)
 
     async def _wait_for_shim(self) -> None:
         if self._shim_pidfd is not None:
             await anyio.wait_readable(self._shim_pidfd)
-        elif (shim := self.folder.shim()) is not None and shim.boot_id == boot_id():
+        elif (shim := self.directory.shim()) is not None and shim.boot_id == boot_id():
             while is_running(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
         if self._shim is not None:
@@ -268,7 +268,7 @@ class JobInstance:
                 signal.pidfd_send_signal(self._shim_pidfd, signal.SIGTERM)
             except ProcessLookupError:
                 return
-        elif (shim := self.folder.shim()) is not None and start_time(shim.pid) == shim.start_time:
+        elif (shim := self.directory.shim()) is not None and start_time(shim.pid) == shim.start_time:
             signal_each([shim.pid], signal.SIGTERM)
 
     async def _kill_after(self, seconds: float) -> None:
@@ -276,7 +276,7 @@ class JobInstance:
         if self.request.image:  # only the engine can confirm that a container exited, so the shim must keep waiting
             await self.change(reason=ENGINE_NOT_RESPONDING)
             return
-        job, shim = self.folder.job(), self.folder.shim()
+        job, shim = self.directory.job(), self.directory.shim()
         log.warning("killing a job and its shim: the job did not stop in time", instance=self.facts.id)
         if job is not None and shim is not None and start_time(shim.pid) == shim.start_time:
             pids = find_job_processes(marker(self.facts.id), session=job.pid, root=shim.pid)
@@ -319,7 +319,7 @@ class JobInstance:
         """Return how many seconds the job has been running, or 0 while its container is still being created."""
         if not self.request.image:
             return boottime() - self._started
-        container = read_json(self.folder.container)
+        container = read_json(self.directory.container)
         return 0.0 if container is None else boottime() - float(container["started"])
 
     def _next_probe_delay(self, probe: Probe | None, age: float) -> float:
@@ -356,7 +356,7 @@ class JobInstance:
             if not await self._is_running():
                 return
             now = time.time()
-            await to_thread.run_sync(self.folder.set_ready, now)
+            await to_thread.run_sync(self.directory.set_ready, now)
             if self.facts.state == "running":  # a stop may have arrived in the meantime
                 await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=digest)
         elif self.facts.state == "running" and health.detail != self.facts.not_ready_detail:
@@ -366,7 +366,7 @@ class JobInstance:
             ready, detail = not health.not_ready, health.detail if health.not_ready else ""
             if ready and not await self._is_running():
                 return
-            await to_thread.run_sync(lambda: save_readiness(self.folder, ready=ready, detail=detail))
+            await to_thread.run_sync(lambda: save_readiness(self.directory, ready=ready, detail=detail))
             await self.change(ready=ready, not_ready_detail=detail)
 
     async def _is_running(self) -> bool:

@@ -9,8 +9,8 @@ from anyio import to_thread
 
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs import job_files
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import resolve_files
-from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.job_files import FileLocations
 from rmctl.agent.jobs.prepared import PreparedFiles
@@ -30,13 +30,13 @@ class InstanceFiles:
         self.prepared = PreparedFiles(self._memory)
 
     async def write(
-        self, request: StartRequest, folder: InstanceDirectory, files: Sequence[JobFile]
+        self, request: StartRequest, directory: InstanceDirectory, files: Sequence[JobFile]
     ) -> Mapping[str, str]:
         """Write a starting instance's files and return its container mounts.
 
         Raises JobRejected, EngineError and OSError.
         """
-        locations = self._locations(request, folder)
+        locations = self._locations(request, directory)
         if not files and not locations.record.exists():
             return {}
         user = request.container.user if request.image else None
@@ -51,7 +51,7 @@ class InstanceFiles:
         """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
         request = instance.request
         resolved = resolve_files(files, request, self._address)
-        await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.folder))
+        await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.directory))
         await instance.signal(signal)
 
     async def remove_secrets(self, instance: str) -> None:
@@ -65,8 +65,10 @@ class InstanceFiles:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)
 
-    def _locations(self, request: StartRequest, folder: InstanceDirectory) -> FileLocations:
-        return FileLocations(self._jobs, request.folder_name, folder.path / "files", self._record(request.folder_name))
+    def _locations(self, request: StartRequest, directory: InstanceDirectory) -> FileLocations:
+        return FileLocations(
+            self._jobs, request.directory_name, directory.path / "files", self._record(request.directory_name)
+        )
 
     def _record(self, name: str) -> Path:
         return self._records / f"{name}.json"

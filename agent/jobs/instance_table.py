@@ -19,15 +19,15 @@ class InstanceTable:
 
     def add(self, instance: JobInstance) -> None:
         self._by_id[instance.request.instance] = instance
-        self._by_directory.setdefault(instance.request.folder_name, {})[instance.request.instance] = instance
+        self._by_directory.setdefault(instance.request.directory_name, {})[instance.request.instance] = instance
 
     def remove(self, instance: JobInstance) -> None:
         """Remove an instance. Idempotent."""
         request = instance.request
         if self._by_id.get(request.instance) is instance:
-            del self._by_id[request.instance], self._by_directory[request.folder_name][request.instance]
-            if not self._by_directory[request.folder_name]:
-                del self._by_directory[request.folder_name]
+            del self._by_id[request.instance], self._by_directory[request.directory_name][request.instance]
+            if not self._by_directory[request.directory_name]:
+                del self._by_directory[request.directory_name]
 
     def find(self, instance_id: str) -> JobInstance | None:
         return self._by_id.get(instance_id)
@@ -51,6 +51,6 @@ class InstanceTable:
         The set is empty once the job has run on this node, because it then owns the data.
         """
         has_run = any(
-            instance.request.job_uid == request.job_uid for instance in self.in_directory(request.folder_name)
+            instance.request.job_uid == request.job_uid for instance in self.in_directory(request.directory_name)
         )
-        return set() if has_run else self.owners(request.folder_name)
+        return set() if has_run else self.owners(request.directory_name)

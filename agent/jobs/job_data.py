@@ -21,8 +21,8 @@ from anyio import to_thread
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
-from rmctl.agent.jobs import containers, folders
-from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, sync_folder
+from rmctl.agent.jobs import containers, directories
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, sync_directory
 from rmctl.agent.start_request import StartRequest
 
 RETRY_SECONDS = 60.0
@@ -60,7 +60,7 @@ class JobData:
 
     async def prepare(self, request: StartRequest) -> None:
         """Call before each start. Raises EngineError or OSError if the job would inherit a deleted job's data."""
-        name = request.folder_name
+        name = request.directory_name
         async with self._lock(name):
             try:
                 await self._release(name)
@@ -124,9 +124,9 @@ class JobData:
         return renamed
 
     def _mark_volumes(self, name: str) -> None:
-        self._deleted_volumes.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
+        self._deleted_volumes.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
         (self._deleted_volumes / name).touch(PRIVATE_FILE)
-        sync_folder(self._deleted_volumes)
+        sync_directory(self._deleted_volumes)
 
     def _rename_directory(self, name: str) -> Path | None:
         """Rename within the same parent. Moving a directory needs write access to it, which a container can revoke."""
@@ -141,7 +141,7 @@ class JobData:
         if marker.exists():
             await self._images.call(partial(_remove_volumes, name=name))
             marker.unlink()
-            await to_thread.run_sync(sync_folder, marker.parent)  # a resurrected marker would delete new volumes
+            await to_thread.run_sync(sync_directory, marker.parent)  # a resurrected marker would delete new volumes
 
     async def _try_to_remove_directory(self, path: Path) -> None:
         try:
@@ -152,7 +152,7 @@ class JobData:
 
     async def _remove_directory(self, path: Path) -> None:
         try:
-            await to_thread.run_sync(folders.remove_tree, path)
+            await to_thread.run_sync(directories.remove_tree, path)
         except PermissionError:
             if self._images.find_socket() is None:
                 raise

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.agent.errors import JobRejected
-from rmctl.agent.jobs.folders import open_folder
-from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
+from rmctl.agent.jobs.directories import open_directory
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json
 from rmctl.agent.start_request import JobFile
 from rmctl.resources.records.effect import NO_PROGRAM
-from rmctl.resources.records.images import JOB_FOLDER
+from rmctl.resources.records.images import JOB_DIRECTORY
 
 MODE = 0o644
 SECRET_MODE = 0o400
@@ -47,7 +47,7 @@ class FileLocations:
 
 
 def write(
-    files: Sequence[JobFile], folders: FileLocations, open_memory: Callable[[], Path], user: str | None = None
+    files: Sequence[JobFile], directories: FileLocations, open_memory: Callable[[], Path], user: str | None = None
 ) -> Mapping[str, str]:
     """Write an instance's files before it starts, and return its container mounts, keyed by container path.
 
@@ -56,31 +56,31 @@ def write(
     Raises InvalidSpec if a path escapes the job directory, JobRejected if a path is obstructed, and OSError.
     """
     mounts = {}
-    with _recorded(files, folders):
+    with _recorded(files, directories):
         for file in files:
             if file.secret:
                 secret_path = _write_secret(file, open_memory(), user)
                 if user is not None:
                     mounts[_container_path(file.path)] = str(secret_path)
                 if not file.path.startswith("/"):
-                    _put(folders, file.path, "" if user is not None else secret_path)
+                    _put(directories, file.path, "" if user is not None else secret_path)
             elif file.path.startswith("/"):
-                mounts[file.path] = str(_write_in_place(file, folders.mounts))
+                mounts[file.path] = str(_write_in_place(file, directories.mounts))
             else:
-                _put(folders, file.path, file.text)
+                _put(directories, file.path, file.text)
     return mounts
 
 
-def rewrite(files: Sequence[JobFile], folders: FileLocations) -> None:
+def rewrite(files: Sequence[JobFile], directories: FileLocations) -> None:
     """Rewrite a running instance's files, except for its secrets. Raises the same errors as `write`."""
-    with _recorded(files, folders):
+    with _recorded(files, directories):
         for file in files:
             if file.secret:
                 continue
             if file.path.startswith("/"):
-                _write_in_place(file, folders.mounts)
+                _write_in_place(file, directories.mounts)
             else:
-                _put(folders, file.path, file.text)
+                _put(directories, file.path, file.text)
 
 
 def secrets_to_mask(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Mapping[str, str]:
@@ -89,30 +89,30 @@ def secrets_to_mask(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Map
 
 
 def _container_path(path: str) -> str:
-    return path if path.startswith("/") else f"{JOB_FOLDER}/{path}"
+    return path if path.startswith("/") else f"{JOB_DIRECTORY}/{path}"
 
 
 @contextmanager
-def _recorded(files: Sequence[JobFile], folders: FileLocations) -> Iterator[None]:
+def _recorded(files: Sequence[JobFile], directories: FileLocations) -> Iterator[None]:
     """Record the file list before writing, and afterwards remove the files that the job no longer declares."""
-    record = read_json(folders.record) or {"paths": []}
+    record = read_json(directories.record) or {"paths": []}
     previous, paths = set(record["paths"]), {file.path for file in files if not file.path.startswith("/")}
     try:
         if paths - previous:
-            folders.record.parent.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-            replace_json(folders.record, {"paths": sorted(paths | previous)})
+            directories.record.parent.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+            replace_json(directories.record, {"paths": sorted(paths | previous)})
         yield
         if previous - paths:
             for path in previous - paths:
-                _remove(folders, path)
-            replace_json(folders.record, {"paths": sorted(paths)})
+                _remove(directories, path)
+            replace_json(directories.record, {"paths": sorted(paths)})
     except OSError as error:
         raise (OSError(error.errno, NO_SPACE) if error.errno in DISK_FULL_ERRNOS else error) from error
 
 
-def _put(folders: FileLocations, path: str, content: str | Path) -> None:
+def _put(directories: FileLocations, path: str, content: str | Path) -> None:
     """Atomically replace an entry in the job directory with a regular file, or with a symlink if given a Path."""
-    with _parent(folders, path) as (parent, name):
+    with _parent(directories, path) as (parent, name):
         with suppress(FileNotFoundError):
             os.unlink(TEMP_NAME, dir_fd=parent)
         try:
@@ -129,16 +129,16 @@ def _put(folders: FileLocations, path: str, content: str | Path) -> None:
             raise
 
 
-def _remove(folders: FileLocations, path: str) -> None:
-    with suppress(OSError, JobRejected), _parent(folders, path) as (parent, name):
+def _remove(directories: FileLocations, path: str) -> None:
+    with suppress(OSError, JobRejected), _parent(directories, path) as (parent, name):
         os.unlink(name, dir_fd=parent)
 
 
 @contextmanager
-def _parent(folders: FileLocations, path: str) -> Iterator[tuple[int, str]]:
+def _parent(directories: FileLocations, path: str) -> Iterator[tuple[int, str]]:
     """Yield a descriptor of the file's parent directory, and the file's name."""
     parent_path, _, name = path.rpartition("/")
-    handle = open_folder(folders.jobs, folders.name, parent_path, FIELD)
+    handle = open_directory(directories.jobs, directories.name, parent_path, FIELD)
     try:
         yield handle, name
     finally:
@@ -159,7 +159,7 @@ def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
 
     Space is allocated first, so the old content survives if the disk is full.
     """
-    mounts_dir.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
+    mounts_dir.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
     path, data = mounts_dir / _name(file), file.text.encode()
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE), "wb") as opened:
         os.fchmod(opened.fileno(), MODE)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.agent.errors import AGENT_FAULT
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.shim.child import SHIM_FAULT
 from rmctl.agent.shim.files import memory_file
 from rmctl.agent.shim.processes import shim_failed
@@ -52,7 +52,7 @@ class NotLaunched:
 
 
 def launch(
-    folder: InstanceDirectory,
+    directory: InstanceDirectory,
     *,
     command: tuple[str, ...],
     env: Mapping[str, str],
@@ -72,12 +72,12 @@ def launch(
     affinity. `text` is its standard input, and `clear` is a cleanup command that receives the same input after the job
     exits. The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
-    lock = folder.lock()
+    lock = directory.lock()
     if lock is None:
         return NotLaunched("this instance is already being started")
     try:
         request = {
-            "instance": folder.path.name,
+            "instance": directory.path.name,
             "command": command,
             "env": dict(env),
             "cwd": cwd,
@@ -91,22 +91,22 @@ def launch(
             "input": text,
             "clear": clear,
         }
-        shim = _spawn(folder, request, (lock, cwd))
+        shim = _spawn(directory, request, (lock, cwd))
         assert shim.stdout is not None
         with shim.stdout as stdout:
             line = stdout.readline()
     finally:
         os.close(lock)
-    return _parse_response(folder, line, command[0], shim)
+    return _parse_response(directory, line, command[0], shim)
 
 
-def _spawn(folder: InstanceDirectory, request: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
+def _spawn(directory: InstanceDirectory, request: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
     with (
-        (folder.path / SHIM_ERRORS).open("ab") as errors,
+        (directory.path / SHIM_ERRORS).open("ab") as errors,
         os.fdopen(memory_file(json.dumps(request).encode()), "rb") as stdin,
     ):
         return subprocess.Popen(
-            (*SHIM_COMMAND, str(folder.path)),
+            (*SHIM_COMMAND, str(directory.path)),
             stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=errors,
@@ -117,16 +117,16 @@ def _spawn(folder: InstanceDirectory, request: Document, pass_fds: tuple[int, ..
 
 
 def _parse_response(
-    folder: InstanceDirectory, line: bytes, program: str, shim: subprocess.Popen[bytes]
+    directory: InstanceDirectory, line: bytes, program: str, shim: subprocess.Popen[bytes]
 ) -> Launched | NotLaunched:
     try:
         response = json.loads(line)
     except ValueError:
         shim.wait()
-        job = folder.job()
+        job = directory.job()
         if job is not None:  # it may have run, so its exit is determined like any other
             return Launched(job.pid, shim)
-        error = last_shim_error(folder)
+        error = last_shim_error(directory)
         return NotLaunched(f"the shim exited before starting the job{f': {error}' if error else ''}")
     if "pid" in response:
         return Launched(response["pid"], shim)
@@ -136,9 +136,9 @@ def _parse_response(
     return NotLaunched(f"{program}: {response['error']}", REJECTION_CODES.get(response["errno"], ""))
 
 
-def last_shim_error(folder: InstanceDirectory) -> str:
+def last_shim_error(directory: InstanceDirectory) -> str:
     """Return the last line of the shim's stderr, which names the exception if the shim crashed."""
     try:
-        return (folder.path / SHIM_ERRORS).read_text(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]
+        return (directory.path / SHIM_ERRORS).read_text(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]
     except OSError:
         return ""

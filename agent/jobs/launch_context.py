@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from rmctl.agent.jobs import masking
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.shim.files import read_json
 from rmctl.agent.shim.processes import find_job_processes, is_running, marker
@@ -29,24 +29,24 @@ class LaunchContext:
     missing: tuple[str, ...] = ()
 
 
-def recover(folder: InstanceDirectory, job_directory: Path, public: Mapping[str, str], key: bytes) -> LaunchContext:
+def recover(directory: InstanceDirectory, job_directory: Path, public: Mapping[str, str], key: bytes) -> LaunchContext:
     """Recover the context that a running instance was launched with. `public` is its environment without secrets.
 
     The shim keeps its launch request in memory. Older shims do not, so their secrets are read from the job's processes
     instead. That fails if the processes have overwritten their environment, as Redis and nginx do.
     """
-    request = _read_launch_request(folder)
+    request = _read_launch_request(directory)
     if request is not None:
         return LaunchContext(request["env"], Mask(request["output"]["secrets"]))
-    names = masking.list_names(folder.path)
+    names = masking.list_names(directory.path)
     variables = [name for name in names if not os.path.islink(job_directory / name)]  # noqa: PTH114 - never raises
-    secrets = _read_variables(folder, variables) if variables else {}
-    mask = Mask(secrets.values()) if len(secrets) == len(names) else masking.restore(folder.path, key)
+    secrets = _read_variables(directory, variables) if variables else {}
+    mask = Mask(secrets.values()) if len(secrets) == len(names) else masking.restore(directory.path, key)
     return LaunchContext({**public, **secrets}, mask, tuple(name for name in variables if name not in secrets))
 
 
-def _read_launch_request(folder: InstanceDirectory) -> Document | None:
-    shim = folder.shim()
+def _read_launch_request(directory: InstanceDirectory) -> Document | None:
+    shim = directory.shim()
     if shim is None or not is_running(shim.pid, shim.start_time):
         return None
     stdin = Path(f"/proc/{shim.pid}/fd/0")
@@ -56,11 +56,11 @@ def _read_launch_request(folder: InstanceDirectory) -> Document | None:
         return None
 
 
-def _read_variables(folder: InstanceDirectory, names: list[str]) -> dict[str, str]:
+def _read_variables(directory: InstanceDirectory, names: list[str]) -> dict[str, str]:
     """Read the named variables from the job's processes, where still present. The main process takes precedence."""
-    job = folder.job()
+    job = directory.job()
     main = _read_environment(job.pid) if job is not None and is_running(job.pid, job.start_time) else {}
-    others = () if main.keys() >= set(names) else find_job_processes(marker(folder.path.name))
+    others = () if main.keys() >= set(names) else find_job_processes(marker(directory.path.name))
     environments = ChainMap(main, *map(_read_environment, others))
     return {name: environments[name] for name in names if name in environments}
 

@@ -12,7 +12,7 @@ import anyio
 import structlog
 from anyio import to_thread
 
-from rmctl.agent.jobs.folders import remove_or_log
+from rmctl.agent.jobs.directories import remove_or_log
 from rmctl.agent.jobs.logs import LogFile, list_files
 from rmctl.agent.shim import output
 
@@ -40,24 +40,24 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
     """Remove the logs of jobs deleted over a day ago, then the oldest logs if over `space` bytes or low on disk."""
     if not root.is_dir():
         return
-    folders = sorted(root.iterdir())
-    for folder in folders:
-        mark = folder / output.DELETED
+    directories = sorted(root.iterdir())
+    for directory in directories:
+        mark = directory / output.DELETED
         if mark.exists() and now - mark.stat().st_mtime > KEEP_DELETED_SECONDS:
-            remove_or_log(folder)
+            remove_or_log(directory)
     disk, used = shutil.disk_usage(root), sum(path.stat().st_size for path in root.glob("*/*.log"))
     excess = max(used - space, int(disk.total * MIN_FREE_FRACTION) - disk.free)
     if excess <= 0:
         return
-    files = [file for folder in folders for file in list_files(folder)]
+    files = [file for directory in directories for file in list_files(directory)]
     for file in select_for_removal(files, excess, alive):
         log.info("removed an old log file", file=str(file.path), bytes=file.bytes)
-        output.remove(file.folder, file.number)
+        output.remove(file.directory, file.number)
 
 
 def select_for_removal(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
     """Select files to remove to free `excess` bytes: those of exited instances first, and oldest first."""
-    jobs = [list(group) for _, group in groupby(files, key=lambda file: file.folder)]
+    jobs = [list(group) for _, group in groupby(files, key=lambda file: file.directory)]
     removable = [file for job in jobs for file in job[:-MIN_RETAINED_FILES]]
     for file in sorted(removable, key=lambda file: (file.instance in alive, file.changed)):
         if excess <= 0:

@@ -30,7 +30,7 @@ UNKNOWN = -1
 class LogFile:
     """A numbered log file and the instance that wrote it. Times are in Unix seconds."""
 
-    folder: Path
+    directory: Path
     number: int
     uid: str
     instance: str
@@ -43,7 +43,7 @@ class LogFile:
 
     @property
     def path(self) -> Path:
-        return self.folder / f"{self.number:06}.log"
+        return self.directory / f"{self.number:06}.log"
 
     @property
     def times(self) -> Path:
@@ -77,30 +77,30 @@ class LogChunk:
 def output_config(root: Path, request: StartRequest, secrets: Mapping[str, str]) -> Document:
     """Return the configuration that the shim needs to write an instance's output."""
     return {
-        "folder": str(root / request.folder_name),
+        "folder": str(root / request.directory_name),
         "keep": request.log_mib * 1024 * 1024,
         "facts": {"uid": request.job_uid, "instance": request.instance, "attempt": request.attempt},
         "secrets": [needle.decode("utf-8", "surrogateescape") for needle in needles(secrets.values())],
     }
 
 
-def mark_deleted(folder: Path) -> None:
+def mark_deleted(directory: Path) -> None:
     """Mark a deleted job's logs for later removal. A new job with the same name clears the mark when it writes."""
     with suppress(OSError):
-        if folder.is_dir():
-            (folder / DELETED).touch(PRIVATE_FILE)
+        if directory.is_dir():
+            (directory / DELETED).touch(PRIVATE_FILE)
 
 
-def list_files(folder: Path) -> list[LogFile]:
+def list_files(directory: Path) -> list[LogFile]:
     """Return a job's log files, oldest first, skipping any that are removed concurrently."""
     files: list[LogFile] = []
-    for number in list_file_numbers(folder):
-        path = folder / f"{number:06}.log"
+    for number in list_file_numbers(directory):
+        path = directory / f"{number:06}.log"
         with suppress(OSError, ValueError, KeyError), path.with_suffix(".times").open("rb") as times:
             header, stat = json.loads(times.readline()), path.stat()
             written = (header["uid"], header["instance"], header["attempt"], header["began"])
             before = header.get("before", 0)  # older shims do not write this field
-            files.append(LogFile(folder, number, *written, stat.st_mtime, stat.st_size, before))
+            files.append(LogFile(directory, number, *written, stat.st_mtime, stat.st_size, before))
     return files
 
 

@@ -55,22 +55,22 @@ def needles(values: Iterable[str]) -> tuple[bytes, ...]:
     return tuple(sorted(patterns, key=lambda text: (-len(text), text)))
 
 
-def save_digests(folder: Path, secrets: Mapping[str, str], key: bytes) -> None:
+def save_digests(directory: Path, secrets: Mapping[str, str], key: bytes) -> None:
     """Store the names and digests of an instance's secrets, so that a restarted agent can mask them."""
     if not secrets:
         return
     digests = [[len(needle), digest_of(needle, key)] for needle in needles(secrets.values())]
-    replace_json(folder / MASKS_FILE, {"names": sorted(secrets), "digests": digests})
+    replace_json(directory / MASKS_FILE, {"names": sorted(secrets), "digests": digests})
 
 
-def list_names(folder: Path) -> list[str]:
+def list_names(directory: Path) -> list[str]:
     """Return the variable names and file paths of an instance's secrets."""
-    return list((read_json(folder / MASKS_FILE) or {}).get("names", ()))
+    return list((read_json(directory / MASKS_FILE) or {}).get("names", ()))
 
 
-def restore(folder: Path, key: bytes) -> Mask:
+def restore(directory: Path, key: bytes) -> Mask:
     """Rebuild the mask from the stored digests, for an instance whose secrets are unavailable."""
-    record = read_json(folder / MASKS_FILE)
+    record = read_json(directory / MASKS_FILE)
     if record is None:
         return EMPTY_MASK
     return Mask(digests=[Digest(int(length), str(digest)) for length, digest in record["digests"]], key=key)

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from operator import attrgetter
 
 from rmctl.agent.hardware.cpus import Cpu, format_cpu_list
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 
 FILE = "pinning.json"
@@ -69,16 +69,16 @@ def _best_fit(cpus: Sequence[Cpu], count: int, levels: Sequence[Callable[[Cpu], 
     return chosen
 
 
-def save(folder: InstanceDirectory, pinning: Pinning) -> None:
+def save(directory: InstanceDirectory, pinning: Pinning) -> None:
     """Raises OSError."""
-    replace_json(folder.path / FILE, asdict(pinning))
+    replace_json(directory.path / FILE, asdict(pinning))
 
 
-def load(folder: InstanceDirectory, cores: int) -> Pinning:
+def load(directory: InstanceDirectory, cores: int) -> Pinning:
     """Load the pinning of a started instance that requested `cores` cores."""
     if not cores:
         return Pinning()
-    saved = read_json(folder.path / FILE)
+    saved = read_json(directory.path / FILE)
     if saved is None:
         return Pinning(unpinned_reason=OLDER_AGENT)
     return Pinning(tuple(saved["cpus"]), saved["unpinned_reason"])

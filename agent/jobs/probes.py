@@ -57,7 +57,7 @@ class ProbeTarget:
     variables that are absent from `env`. `cpus` are the CPUs that the job is pinned to.
     """
 
-    folder: Path
+    directory: Path
     env: Mapping[str, str]
     address: str
     port: int
@@ -150,7 +150,7 @@ class ProbeCommand:
                 self.process = subprocess.Popen(
                     (*target.wrapper, *argv),
                     env={**target.env, "RM_PROBE": self._id},
-                    cwd=target.folder,
+                    cwd=target.directory,
                     stdin=devnull,
                     stdout=devnull,
                     stderr=devnull,

@@ -12,7 +12,7 @@ from pathlib import Path
 from threading import Lock
 
 from rmctl.agent.errors import JobRejected
-from rmctl.agent.shim.files import PRIVATE_FOLDER
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY
 from rmctl.resources.records.effect import NO_PROGRAM
 
 MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
@@ -30,46 +30,46 @@ class SecretMemory:
     def __init__(self, data: Path, roots: Sequence[Path] | None = None) -> None:
         digest = hashlib.sha256(os.fsencode(data.absolute())).hexdigest()[:16]
         self._lock = Lock()
-        self._folders = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or default_roots()]
+        self._directories = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or default_roots()]
 
     def open(self, instance: str) -> Path:
         """Create an instance's directory. Raises JobRejected if the node has no in-memory file system, or OSError."""
-        folder = next((folder for folder in self._folders if is_in_memory(folder.parent)), None)
-        if folder is None:
+        directory = next((directory for directory in self._directories if is_in_memory(directory.parent)), None)
+        if directory is None:
             raise JobRejected(NO_PROGRAM, NO_TMPFS)
         with self._lock:
-            for path in (folder, folder / instance):
-                path.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-        if not _is_private(folder):
-            raise PermissionError(errno.EPERM, f"{folder} is accessible to other users: remove it")
-        return folder / instance
+            for path in (directory, directory / instance):
+                path.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+        if not _is_private(directory):
+            raise PermissionError(errno.EPERM, f"{directory} is accessible to other users: remove it")
+        return directory / instance
 
     def list_all(self) -> list[Path]:
         """Return all instance directories, ignoring any that another user could have created."""
         directories: list[Path] = []
-        for folder in self._folders:
+        for directory in self._directories:
             with suppress(OSError):
-                directories += sorted(folder.iterdir()) if _is_private(folder) else ()
+                directories += sorted(directory.iterdir()) if _is_private(directory) else ()
         return directories
 
     def remove(self, instance: str) -> None:
         """Remove an instance's directory, and its parent if that is now empty."""
-        for folder in self._folders:
-            shutil.rmtree(folder / instance, ignore_errors=True)
+        for directory in self._directories:
+            shutil.rmtree(directory / instance, ignore_errors=True)
             with self._lock, suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
 
     def sweep(self, alive: Collection[str]) -> None:
         """Remove the directories of all instances that are not in `alive`."""
-        for folder in self._folders:
+        for directory in self._directories:
             with suppress(OSError):
-                for name in {path.name for path in folder.iterdir()} - set(alive):
+                for name in {path.name for path in directory.iterdir()} - set(alive):
                     self.remove(name)
 
 
-def _is_private(folder: Path) -> bool:
-    stat = folder.lstat()
-    return stat.st_uid == os.getuid() and stat.st_mode & 0o777 == PRIVATE_FOLDER
+def _is_private(directory: Path) -> bool:
+    stat = directory.lstat()
+    return stat.st_uid == os.getuid() and stat.st_mode & 0o777 == PRIVATE_DIRECTORY
 
 
 def is_in_memory(path: Path) -> bool:

@@ -15,12 +15,12 @@ from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import PULL_REFUSED, ImageManager, ImageRequest
-from rmctl.agent.errors import FOLDER_GONE, NOT_PREPARED, PORT_TAKEN, JobRejected
+from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, JobRejected
 from rmctl.agent.hardware.cpus import list_allowed_cpus
-from rmctl.agent.jobs import admission, containers, environment, folders, launch_context, logs, masking, pinning
+from rmctl.agent.jobs import admission, containers, directories, environment, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
@@ -35,12 +35,21 @@ from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
-from rmctl.agent.start_request import Applied, Deferred, JobFile, Outcome, Rejected, StartRequest, folder_name, job_of
+from rmctl.agent.start_request import (
+    Applied,
+    Deferred,
+    JobFile,
+    Outcome,
+    Rejected,
+    StartRequest,
+    directory_name,
+    job_of,
+)
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME
 from rmctl.resources.records.exits import ExitCause
-from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER
+from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
 
 RETRY_SECONDS = 5.0
 SUPERSEDED_GRACE_SECONDS = 4.0
@@ -115,7 +124,9 @@ class Supervisor:
     def instances_of(self, request: StartRequest) -> tuple[JobInstance, ...]:
         """Return the instances of the requested job."""
         return tuple(
-            other for other in self._table.in_directory(request.folder_name) if other.request.job_uid == request.job_uid
+            other
+            for other in self._table.in_directory(request.directory_name)
+            if other.request.job_uid == request.job_uid
         )
 
     def list_reportable(self) -> tuple[Instance, ...]:
@@ -123,7 +134,7 @@ class Supervisor:
         reportable = [
             instance
             for instance in self.instances()
-            if instance.facts.alive or instance.exit_requested or not instance.folder.exit_acknowledged
+            if instance.facts.alive or instance.exit_requested or not instance.directory.exit_acknowledged
         ]
         for instance in reportable:
             instance.listed = True
@@ -145,20 +156,20 @@ class Supervisor:
         await self._files.sweep_secrets(self.alive() | self.orphans)
         await to_thread.run_sync(cgroups.sweep, self._cgroup_root)
 
-    async def _adopt(self, folder: InstanceDirectory) -> None:
-        stored = await to_thread.run_sync(read_instance, folder, self._node)
+    async def _adopt(self, directory: InstanceDirectory) -> None:
+        stored = await to_thread.run_sync(read_instance, directory, self._node)
         if stored is None:
-            log.info("removed an instance that was never started", instance=folder.path.name)
-            await to_thread.run_sync(folder.remove)
+            log.info("removed an instance that was never started", instance=directory.path.name)
+            await to_thread.run_sync(directory.remove)
             return
         if stored.facts.alive:
-            directory = self._jobs / stored.request.folder_name
+            job_directory = self._jobs / stored.request.directory_name
             public = self._environment(stored.request, {}, node_gpus=())  # older agents did not hide GPUs from jobs
-            context = await to_thread.run_sync(launch_context.recover, folder, directory, public, self._key)
+            context = await to_thread.run_sync(launch_context.recover, directory, job_directory, public, self._key)
         else:
-            context = LaunchContext({}, masking.restore(folder.path, self._key))
-        instance = self._new_instance(stored.request, folder, stored.facts, context)
-        instance.pin(pinning.load(folder, stored.request.cores))
+            context = LaunchContext({}, masking.restore(directory.path, self._key))
+        instance = self._new_instance(stored.request, directory, stored.facts, context)
+        instance.pin(pinning.load(directory, stored.request.cores))
         self._table.add(instance)
         if stored.facts.alive:
             log.info(
@@ -171,7 +182,7 @@ class Supervisor:
             self._watch(instance)
         else:
             instance.ended.set()
-            if not folder.exit_acknowledged:
+            if not directory.exit_acknowledged:
                 await self._report(stored.facts)
 
     async def start(
@@ -193,7 +204,7 @@ class Supervisor:
         if request.instance in self.orphans:
             return Deferred("this instance is running without its directory and must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
-            return Rejected(FOLDER_GONE, "the agent's data directory is missing")
+            return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
         if image is not None:
             await self._images.refresh()
         if (delay := await self._remove_predecessors(request)) is not None:
@@ -215,11 +226,11 @@ class Supervisor:
         return await self._start_admitted(instance, prepared)
 
     def _add_instance(self, request: StartRequest, prepared: Prepared) -> JobInstance:
-        folder, context = (
+        directory, context = (
             InstanceDirectory(self._instances / request.instance),
             LaunchContext(prepared.env, Mask(prepared.secrets_to_mask.values())),
         )
-        instance = self._new_instance(request, folder, initial_facts(request, self._node), context)
+        instance = self._new_instance(request, directory, initial_facts(request, self._node), context)
         self._table.add(instance)
         return instance
 
@@ -239,7 +250,7 @@ class Supervisor:
     async def _start_admitted(self, instance: JobInstance, prepared: Prepared) -> Outcome:
         request = instance.request
         with CancelScope(shield=True):  # finish in-flight starts even if the agent is shutting down
-            async with self._directory_lock(request.folder_name):
+            async with self._directory_lock(request.directory_name):
                 outcome = await _to_outcome(self._launch(instance, prepared))
             if isinstance(outcome, Applied):
                 await instance.change(state="running")
@@ -260,14 +271,14 @@ class Supervisor:
 
     async def _remove(self, instance: JobInstance) -> None:
         self._table.remove(instance)
-        await to_thread.run_sync(instance.folder.remove)
+        await to_thread.run_sync(instance.directory.remove)
 
     async def readopt(self, instance_id: str, problem: str) -> None:
         """Recover from a partially executed command: monitor the instance if it was launched, or else discard it."""
         instance = self._table.find(instance_id)
         if instance is None or instance.watched or instance.ended.is_set() or instance_id in self._prepared:
             return
-        stored = await to_thread.run_sync(read_instance, instance.folder, self._node)
+        stored = await to_thread.run_sync(read_instance, instance.directory, self._node)
         if stored is None:
             await self._discard(instance, "internalError", problem)
             return
@@ -286,7 +297,7 @@ class Supervisor:
             except OSError as error:
                 if self._instances.is_dir():
                     return Deferred(f"{error.strerror or error}", RETRY_SECONDS)
-                await self._stop_without_folder(instance)
+                await self._stop_without_directory(instance)
         return Applied()
 
     async def reload(self, instance_id: str, files: Sequence[JobFile], signal: int) -> Outcome:
@@ -296,7 +307,7 @@ class Supervisor:
             return Applied()
         return await _to_outcome(self._files.reload(instance, files, signal))
 
-    async def _stop_without_folder(self, instance: JobInstance) -> None:
+    async def _stop_without_directory(self, instance: JobInstance) -> None:
         """Stop an instance's processes directly, since a stop request cannot be written without the data directory."""
         assert self._tasks is not None, "call open() first"
         if instance.facts.state != "stopping":
@@ -326,7 +337,7 @@ class Supervisor:
 
         The instances are removed last, because they identify the data as belonging to the deleted job.
         """
-        name = folder_name(project or "default", job)
+        name = directory_name(project or "default", job)
         deleted = [
             instance
             for instance in self._table.in_directory(name)
@@ -354,7 +365,7 @@ class Supervisor:
         for uid in sorted(self._table.predecessors(request)):
             running = [
                 instance
-                for instance in self._table.in_directory(request.folder_name)
+                for instance in self._table.in_directory(request.directory_name)
                 if instance.owner == uid and instance.facts.alive
             ]
             for instance in running:
@@ -384,7 +395,7 @@ class Supervisor:
         """Record that the server has stored an instance's exit."""
         instance = self._table.find(instance_id)
         if instance is not None:
-            instance.folder.set_exit_acknowledged()
+            instance.directory.set_exit_acknowledged()
 
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
@@ -394,13 +405,13 @@ class Supervisor:
         return env
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
-        request, folder, env = instance.request, instance.folder, prepared.env
+        request, directory, env = instance.request, instance.directory, prepared.env
         relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
         await self.job_data.prepare(request)
-        cwd = await to_thread.run_sync(folders.open_folder, self._jobs, request.folder_name, relative_cwd)
+        cwd = await to_thread.run_sync(directories.open_directory, self._jobs, request.directory_name, relative_cwd)
         try:
-            await to_thread.run_sync(folder.create, request.to_document())
-            await to_thread.run_sync(masking.save_digests, folder.path, prepared.secrets_to_mask, self._key)
+            await to_thread.run_sync(directory.create, request.to_document())
+            await to_thread.run_sync(masking.save_digests, directory.path, prepared.secrets_to_mask, self._key)
             problem = await to_thread.run_sync(admission.find_taken_port, request.ports, self._address)
             if problem is not None:
                 return Rejected(PORT_TAKEN, problem)
@@ -414,7 +425,7 @@ class Supervisor:
                 env = {name: runner_input for name, runner_input in env.items() if name != "RM_JOB_SOCKET"}
             fence = self.fence if request.on_disconnect == "stop" else None
             runner_input, group = "", ""
-            mounts = await self._files.write(request, folder, prepared.files)
+            mounts = await self._files.write(request, directory, prepared.files)
             if request.image:
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
             else:
@@ -422,7 +433,7 @@ class Supervisor:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             result = await to_thread.run_sync(
                 lambda: launch(
-                    folder,
+                    directory,
                     command=containers.RUNNER if runner_input else request.command,
                     env={"RM_INSTANCE": request.instance} if runner_input else env,
                     cwd=cwd,
@@ -457,7 +468,7 @@ class Supervisor:
         instance.pin(assigned)
         if assigned.unpinned_reason:
             log.warning("cannot pin a job to cores", job=request.job, reason=assigned.unpinned_reason)
-        await to_thread.run_sync(pinning.save, instance.folder, assigned)
+        await to_thread.run_sync(pinning.save, instance.directory, assigned)
 
     def _runner_input(
         self, instance: JobInstance, secrets: Mapping[str, str], mounts: Mapping[str, str], *, has_socket: bool
@@ -466,19 +477,19 @@ class Supervisor:
         request, engine = instance.request, self._images.find_socket()
         if engine is None:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
-        socket = f"{SOCKET_FOLDER}/{SOCKET}" if has_socket else ""
+        socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""
         env = environment.build(request, secrets, {}, address=self._address, socket=socket, node_gpus=self._list_gpus())
-        binds = [f"{self._jobs / request.folder_name}:{JOB_FOLDER}"]
+        binds = [f"{self._jobs / request.directory_name}:{JOB_DIRECTORY}"]
         binds += [f"{source}:{path}" for path, source in mounts.items()]
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
-            binds.append(f"{self._socket(request).parent}:{SOCKET_FOLDER}:ro")
+            binds.append(f"{self._socket(request).parent}:{SOCKET_DIRECTORY}:ro")
         return containers.runner_input(
             request,
             env | instance.pinning.env,
             engine=engine,
             image=self._images.name_for_engine(request.image, request.container.image_digest),
             binds=binds,
-            own=instance.folder,
+            own=instance.directory,
             address=self._address,
             owner=str(self._data),
             cpu_list=instance.pinning.cpu_list,
@@ -496,18 +507,25 @@ class Supervisor:
         )
 
     def _new_instance(
-        self, request: StartRequest, folder: InstanceDirectory, facts: Instance, context: LaunchContext
+        self, request: StartRequest, directory: InstanceDirectory, facts: Instance, context: LaunchContext
     ) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
-        directory = self._jobs / request.folder_name
+        directory = self._jobs / request.directory_name
         if request.image:  # the container has its own environment
-            wrapper = (*containers.RUNNER, "exec", str(folder.container), request.instance)
+            wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
             target = ProbeTarget(directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
         else:
             target = ProbeTarget(directory, context.env, self._address, tcp, missing=context.missing)
         engine = self._images if request.image else None
         return JobInstance(
-            request, folder, facts, target, self._report, socket=self._socket(request), engine=engine, mask=context.mask
+            request,
+            directory,
+            facts,
+            target,
+            self._report,
+            socket=self._socket(request),
+            engine=engine,
+            mask=context.mask,
         )
 
     def sweep_containers(self) -> None:
@@ -554,8 +572,8 @@ class Supervisor:
         """Remove a restarted job's exited instances, except for the latest and those with an unacknowledged exit."""
         ended = [
             instance
-            for instance in self._table.in_directory(request.folder_name)
-            if instance.ended.is_set() and instance.folder.exit_acknowledged
+            for instance in self._table.in_directory(request.directory_name)
+            if instance.ended.is_set() and instance.directory.exit_acknowledged
         ]
         for instance in sorted(ended, key=lambda instance: instance.facts.at)[:-1]:
             await self._remove(instance)

@@ -24,8 +24,8 @@ from rmctl.agent.start_request import (
     Deferred,
     Outcome,
     Rejected,
+    directory_name,
     files_from_wire,
-    folder_name,
     from_wire,
 )
 from rmctl.api.proto import agent_pb2 as wire
@@ -145,8 +145,8 @@ class CommandExecutor:
                     await self._tails.ship(instance)
                 return Applied()
             case "forget":
-                folder = command.forget.folder
-                return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
+                directory = command.forget.folder
+                return await self._supervisor.forget(directory.project, directory.job, directory.job_uid)
             case other:
                 return _unsupported(other or "(unknown type)")
 
@@ -161,10 +161,12 @@ class CommandExecutor:
     def _read_output(self, command: wire.Command) -> wire.Result:
         """Return a chunk of one instance's output, or list the instances that have output on this node."""
         query = command.read_output
-        folder = folder_name(query.folder.project or "default", query.folder.job)
-        if not SAFE_ID.fullmatch(folder):
+        directory = directory_name(query.folder.project or "default", query.folder.job)
+        if not SAFE_ID.fullmatch(directory):
             return _result(command.effect_id, Rejected(UNSUPPORTED, "folder: invalid job name"))
-        files = [file for file in logs.list_files(self._supervisor.logs / folder) if file.uid == query.folder.job_uid]
+        files = [
+            file for file in logs.list_files(self._supervisor.logs / directory) if file.uid == query.folder.job_uid
+        ]
         result = _result(command.effect_id, Applied())
         if not query.instance_id:
             result.output.instances.extend(map(_instance_output, logs.by_instance(files)))

@@ -41,8 +41,8 @@ class LogShipper:
         for number in [number for number in self._pending if number <= seq]:
             instance_id, shipped = self._pending.pop(number)
             instance = self._supervisor.find(instance_id)
-            if instance is not None and not instance.facts.alive and change_marker(instance.folder.path) == shipped:
-                instance.folder.set_output_acknowledged()
+            if instance is not None and not instance.facts.alive and change_marker(instance.directory.path) == shipped:
+                instance.directory.set_output_acknowledged()
 
     async def run(self) -> None:
         """Send tails until the connection closes."""
@@ -59,7 +59,7 @@ class LogShipper:
 
     async def ship(self, instance: JobInstance) -> None:
         """Send the tail if it changed since it was last sent."""
-        current = change_marker(instance.folder.path)
+        current = change_marker(instance.directory.path)
         if current == self._shipped.get(instance.facts.id, NO_OUTPUT):
             if not instance.facts.alive and (instance.facts.id, current) not in self._pending.values():
                 self._complete.add(instance)
@@ -91,11 +91,11 @@ class LogShipper:
 
 
 def _has_unacknowledged_output(instance: JobInstance) -> bool:
-    return not instance.folder.output_acknowledged and change_marker(instance.folder.path) != NO_OUTPUT
+    return not instance.directory.output_acknowledged and change_marker(instance.directory.path) != NO_OUTPUT
 
 
 def _read_masked_tail(instance: JobInstance) -> Tail:
     """Return the tail with secrets masked. Extra bytes are read so that a secret on the boundary is masked too."""
-    tail = read_tail(instance.folder.path, instance.mask.longest)
+    tail = read_tail(instance.directory.path, instance.mask.longest)
     data = instance.mask.apply(tail.data)
     return Tail(data[-TAIL_BYTES:], tail.truncated or len(data) > TAIL_BYTES)

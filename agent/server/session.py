@@ -202,8 +202,10 @@ class Session:
         self._welcomed.set()
 
     def _forget(self, gone: Iterable[wire.JobFolder]) -> None:
-        for folder in gone:
-            self._work.start_soon(supervised, self._parts.supervisor.forget, folder.project, folder.job, folder.job_uid)
+        for directory in gone:
+            self._work.start_soon(
+                supervised, self._parts.supervisor.forget, directory.project, directory.job, directory.job_uid
+            )
 
     async def _stop_orphans(self, instances: frozenset[str]) -> None:
         """Stop instances whose directory was lost. The next Hello reports their exit implicitly, by omitting them."""

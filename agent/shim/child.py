@@ -29,8 +29,8 @@ class Child:
     After it exits, `status` is its wait status and `ended` is the exit time as (wall-clock time, seconds since boot).
     """
 
-    def __init__(self, folder: str, request: dict[str, Any]) -> None:
-        self._folder = folder
+    def __init__(self, directory: str, request: dict[str, Any]) -> None:
+        self._directory = directory
         self._request = request
         self._mark = marker(request["instance"])
         self.pid = 0
@@ -56,7 +56,7 @@ class Child:
         os.close(self._output_end)
         self.started = boottime()
         record = {"pid": self.pid, "start_time": start_time(self.pid), "at": time.time(), "started": self.started}
-        replace_json(os.path.join(self._folder, "job.json"), record)
+        replace_json(os.path.join(self._directory, "job.json"), record)
         with suppress(BrokenPipeError):  # the child has already failed, and reports why
             os.write(gate_end, b"g")
         os.close(gate_end)
@@ -109,7 +109,7 @@ class Child:
         """Record why the job is ending. `cause` is empty if an older agent supplied only a reason."""
         self.cause, self.reason = cause, reason
         with suppress(OSError):  # the job must stop regardless, and exit.json repeats the reason
-            replace_json(os.path.join(self._folder, "cause.json"), {"cause": cause, "reason": reason})
+            replace_json(os.path.join(self._directory, "cause.json"), {"cause": cause, "reason": reason})
 
     def stop(self, grace: float) -> None:
         """Send SIGTERM now and SIGKILL after `grace` seconds. A later call can shorten the grace period."""

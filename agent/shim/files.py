@@ -14,7 +14,7 @@ import struct
 from typing import Any, BinaryIO
 
 PRIVATE_FILE = 0o600
-PRIVATE_FOLDER = 0o700
+PRIVATE_DIRECTORY = 0o700
 FENCE = struct.Struct("<dd")
 RESERVED_BYTES = 4096
 MFD_CLOEXEC = 1
@@ -29,7 +29,7 @@ def replace(path: str | os.PathLike[str], data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     os.replace(path + ".new", path)
-    sync_folder(os.path.dirname(path))
+    sync_directory(os.path.dirname(path))
 
 
 def reserve(path: str | os.PathLike[str]) -> None:
@@ -47,7 +47,7 @@ def replace_json(path: str | os.PathLike[str], value: object) -> None:
     replace(path, json.dumps(value, separators=(",", ":")).encode())
 
 
-def sync_folder(path: str | os.PathLike[str]) -> None:
+def sync_directory(path: str | os.PathLike[str]) -> None:
     handle = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(handle)

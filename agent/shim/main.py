@@ -43,7 +43,7 @@ PR_SET_CHILD_SUBREAPER = 36
 CHUNK = 64 * 1024
 
 
-def main(folder: str) -> int:
+def main(directory: str) -> int:
     try:
         request = json.loads(sys.stdin.buffer.read())
     except ValueError:
@@ -53,25 +53,27 @@ def main(folder: str) -> int:
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     wakeup_fd = _install_signal_handlers()
     pid = os.getpid()
-    replace_json(os.path.join(folder, "shim.json"), {"pid": pid, "start_time": start_time(pid), "boot_id": boot_id()})
+    replace_json(
+        os.path.join(directory, "shim.json"), {"pid": pid, "start_time": start_time(pid), "boot_id": boot_id()}
+    )
     for name in ("exit.json", "stop.json", "cause.json"):
-        reserve(os.path.join(folder, name))
+        reserve(os.path.join(directory, name))
     if request["fence"] is not None and boottime() >= read_fence(request["fence"]):
         _respond({"errno": errno.EHOSTUNREACH, "error": "cut off from the server"})
         return 1
-    child = Child(folder, request)
+    child = Child(directory, request)
     failure = child.start()
     if failure is not None:
-        os.unlink(os.path.join(folder, "job.json"))
+        os.unlink(os.path.join(directory, "job.json"))
         cgroups.remove(request["group"])
         _respond({"errno": failure[0], "error": failure[1]})
         return 1
     _respond({"pid": child.pid})
-    JobMonitor(folder, request, child, wakeup_fd).run()
-    _explain_exit(child, request["group"], folder)
+    JobMonitor(directory, request, child, wakeup_fd).run()
+    _explain_exit(child, request["group"], directory)
     if request["clear"]:
         _run_cleanup(request)
-    replace_json(os.path.join(folder, "exit.json"), _exit_record(child))
+    replace_json(os.path.join(directory, "exit.json"), _exit_record(child))
     cgroups.remove(request["group"])
     return 0
 
@@ -101,14 +103,14 @@ def _run_cleanup(request: dict[str, Any]) -> None:
     os.waitpid(pid, 0)
 
 
-def _explain_exit(child: Child, group: str, folder: str) -> None:
+def _explain_exit(child: Child, group: str, directory: str) -> None:
     """Record the cause of an unrequested exit, if the kernel or the container engine reports one."""
     if child.cause is not None:
         return
     killed = os.waitstatus_to_exitcode(child.status or 0) == -signal.SIGKILL
     if group and killed and (reason := cgroups.oom_reason(group)):
         child.record_cause("outOfMemory", reason)
-    elif (record := read_json(os.path.join(folder, "reason.json"))) is not None:
+    elif (record := read_json(os.path.join(directory, "reason.json"))) is not None:
         child.record_cause(record.get("cause", ""), record["reason"])
 
 
@@ -126,14 +128,14 @@ def _exit_record(child: Child) -> dict[str, Any]:
 class JobMonitor:
     """Waits for the job to exit, and stops it on request or when the fence expires."""
 
-    def __init__(self, folder: str, request: dict[str, Any], child: Child, wakeup_fd: int) -> None:
-        self._stop_file = os.path.join(folder, "stop.json")
+    def __init__(self, directory: str, request: dict[str, Any], child: Child, wakeup_fd: int) -> None:
+        self._stop_file = os.path.join(directory, "stop.json")
         self._grace: float = request["grace"]
         self._fence: str | None = request["fence"]
         self._fence_at = read_fence(self._fence) if self._fence else None
         self._strays_at: float | None = None
         self._child = child
-        self._log = Writer(folder, request["output"])
+        self._log = Writer(directory, request["output"])
         self._wakeup_fd = wakeup_fd
         self._selector = selectors.DefaultSelector()
         self._selector.register(wakeup_fd, selectors.EVENT_READ)

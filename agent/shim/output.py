@@ -18,7 +18,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE
 from rmctl.agent.shim.secrets import SecretFilter
 
 MAX_FILE_BYTES = 8 * 1024 * 1024
@@ -42,7 +42,7 @@ class Writer:
 
     def __init__(self, instance: str, config: dict[str, Any]) -> None:
         self._instance = instance
-        self._folder: str = config["folder"]
+        self._directory: str = config["folder"]
         self._retained_bytes: int = config["keep"]
         self._max_file_bytes: int = min(MAX_FILE_BYTES, self._retained_bytes // MIN_FILES)
         self._rotate_from: int = self._max_file_bytes - self._max_file_bytes // LINE_RESERVE_DIVISOR
@@ -109,11 +109,11 @@ class Writer:
 
         A new file is always started after output was lost, so that readers see the gap between files.
         """
-        os.makedirs(self._folder, PRIVATE_FOLDER, exist_ok=True)
+        os.makedirs(self._directory, PRIVATE_DIRECTORY, exist_ok=True)
         with suppress(FileNotFoundError):
-            os.unlink(os.path.join(self._folder, DELETED))
-        number = max(list_file_numbers(self._folder), default=0) + 1
-        path = os.path.join(self._folder, f"{number:06}")
+            os.unlink(os.path.join(self._directory, DELETED))
+        number = max(list_file_numbers(self._directory), default=0) + 1
+        path = os.path.join(self._directory, f"{number:06}")
         before = self._before + self._size + self._lost
         times = os.open(f"{path}.times", CREATE_FLAGS, PRIVATE_FILE)
         try:
@@ -128,7 +128,7 @@ class Writer:
                 os.close(handle)
         self._file, self._times, self._size, self._last_mark_at, self._before = file, times, 0, 0.0, before
         self._link(f"{path}.log")
-        _trim(self._folder, self._retained_bytes - self._max_file_bytes)
+        _trim(self._directory, self._retained_bytes - self._max_file_bytes)
 
     def _link(self, path: str) -> None:
         """Point `log` at the newest file, and `log.1` at the previous one."""
@@ -151,30 +151,30 @@ def _lost_line(count: int, since: float, until: float, problem: str) -> bytes:
     return f"\n[rmctl: {count} bytes of output were lost from {begin} to {end}: {problem}]\n".encode()
 
 
-def list_file_numbers(folder: str | os.PathLike[str]) -> list[int]:
+def list_file_numbers(directory: str | os.PathLike[str]) -> list[int]:
     """Return the numbers of the files in a job's log directory, in ascending order."""
     try:
-        names = os.listdir(folder)
+        names = os.listdir(directory)
     except FileNotFoundError:
         return []
     return sorted(int(name[:-4]) for name in names if name.endswith(".log") and name[:-4].isdecimal())
 
 
-def remove(folder: str | os.PathLike[str], number: int) -> None:
+def remove(directory: str | os.PathLike[str], number: int) -> None:
     """Remove a log file and its time marks."""
     for name in (f"{number:06}.log", f"{number:06}.times"):
         with suppress(FileNotFoundError):
-            os.unlink(os.path.join(folder, name))
+            os.unlink(os.path.join(directory, name))
 
 
-def _trim(folder: str, keep: int) -> None:
+def _trim(directory: str, keep: int) -> None:
     """Remove the oldest files until the rest total at most `keep` bytes. The newest file is never removed."""
-    file_numbers = list_file_numbers(folder)
-    sizes = {number: os.stat(os.path.join(folder, f"{number:06}.log")).st_size for number in file_numbers}
+    file_numbers = list_file_numbers(directory)
+    sizes = {number: os.stat(os.path.join(directory, f"{number:06}.log")).st_size for number in file_numbers}
     for number in file_numbers[:-1]:
         if sum(sizes.values()) <= keep:
             return
-        remove(folder, number)
+        remove(directory, number)
         del sizes[number]
 
 
@@ -185,25 +185,25 @@ class Tail(NamedTuple):
     truncated: bool
 
 
-def change_marker(folder: str | os.PathLike[str]) -> tuple[int, int, int]:
+def change_marker(directory: str | os.PathLike[str]) -> tuple[int, int, int]:
     """Return a value that changes whenever output is written. Cheap enough to call every second."""
     try:
-        stat = os.stat(os.path.join(folder, "log"))
+        stat = os.stat(os.path.join(directory, "log"))
     except FileNotFoundError:
         return (0, 0, 0)
     return (stat.st_ino, stat.st_size, stat.st_mtime_ns)
 
 
-def read_tail(folder: str | os.PathLike[str], more_bytes: int = 0) -> Tail:
+def read_tail(directory: str | os.PathLike[str], more_bytes: int = 0) -> Tail:
     """Return the last TAIL_BYTES of output, preceded by `more_bytes` that the caller is expected to trim.
 
     If the log is rotated concurrently, the older part is missing until the next call.
     """
     size = TAIL_BYTES + more_bytes
-    newest, more = _read_last_bytes(os.path.join(folder, "log"), size)
+    newest, more = _read_last_bytes(os.path.join(directory, "log"), size)
     if len(newest) >= size:
-        return Tail(newest, more or os.path.exists(os.path.join(folder, "log.1")))
-    older, earlier = _read_last_bytes(os.path.join(folder, "log.1"), size - len(newest))
+        return Tail(newest, more or os.path.exists(os.path.join(directory, "log.1")))
+    older, earlier = _read_last_bytes(os.path.join(directory, "log.1"), size - len(newest))
     return Tail(older + newest, bool(older) or earlier)
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.api.agents.instances import Ownership, check_ownership, enqueue_job, put_instance, put_newer
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
-from rmctl.api.agents.messages import Hello, JobFolder
+from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.controllers.fleet import restart_audit
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
@@ -66,7 +66,7 @@ class Welcomed:
     """A newly generated credential, if the agent did not supply one."""
     strays: tuple[Instance, ...] = ()
     """Instances that would be in `superseded` if effects were not held."""
-    stale_folders: tuple[JobFolder, ...] = ()
+    stale_directories: tuple[JobDirectory, ...] = ()
     """The node's directories that belong to deleted jobs."""
     existing_jobs: tuple[str, ...] = ()
     """The UIDs of existing jobs that have a directory on the node."""
@@ -128,16 +128,18 @@ def accept_hello(
     queue.enqueue(
         tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if unchanged and node.status.phase == "running" else 0.0)
     )
-    existing_jobs, stale_folders = _partition_directories(tx, hello.kept, claims)
+    existing_jobs, stale_directories = _partition_directories(tx, hello.kept, claims)
     held = pauses.find_hold(tx) is not None
     if epoch.number:
-        restart_audit.record_leftovers(tx, hello.node, [(folder.project, folder.job) for folder in stale_folders])
+        restart_audit.record_leftovers(
+            tx, hello.node, [(directory.project, directory.job) for directory in stale_directories]
+        )
     return Welcomed(
         fence_seconds=limits.fence_seconds,
         superseded=() if held else superseded,
         credential=identity.credential,
         strays=tuple(i for i in hello.instances if i.id in superseded) if held else (),
-        stale_folders=() if held else stale_folders,
+        stale_directories=() if held else stale_directories,
         existing_jobs=existing_jobs,
         heartbeat_seconds=limits.heartbeat_interval_seconds,
     )
@@ -156,13 +158,13 @@ def _announce_restore(tx: Tx, hello: Hello) -> Restored:
     _, lost = _partition_directories(tx, hello.kept, claims)
     return Restored(
         instances=tuple(sorted(running | {claim.instance for claim in claims if claim.instance})),
-        lost_jobs=tuple(folder.uid for folder in lost if folder.uid),
+        lost_jobs=tuple(directory.uid for directory in lost if directory.uid),
     )
 
 
-def find_stale_folders(tx: Tx, folders: Iterable[JobFolder]) -> tuple[JobFolder, ...]:
+def find_stale_directories(tx: Tx, directories: Iterable[JobDirectory]) -> tuple[JobDirectory, ...]:
     """Return the directories that belong to deleted jobs, or none while effects are held."""
-    return () if pauses.find_hold(tx) is not None else _partition_directories(tx, folders, ())[1]
+    return () if pauses.find_hold(tx) is not None else _partition_directories(tx, directories, ())[1]
 
 
 def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inventory: Inventory) -> None:
@@ -260,17 +262,17 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
 
 
 def _partition_directories(
-    tx: Tx, folders: Iterable[JobFolder], claims: Iterable[JobAllocation]
-) -> tuple[tuple[str, ...], tuple[JobFolder, ...]]:
+    tx: Tx, directories: Iterable[JobDirectory], claims: Iterable[JobAllocation]
+) -> tuple[tuple[str, ...], tuple[JobDirectory, ...]]:
     """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs."""
     existing_jobs, stale = [], []
     uids_on_node = {(claim.project, claim.job): claim.uid for claim in claims}
-    for folder in folders:
-        uid = uids_on_node.get((folder.project, folder.job)) or resource_rows.find_uid(
-            tx, Ref("job", folder.job, folder.project)
+    for directory in directories:
+        uid = uids_on_node.get((directory.project, directory.job)) or resource_rows.find_uid(
+            tx, Ref("job", directory.job, directory.project)
         )
-        if uid is None or folder.uid not in ("", uid):
-            stale.append(folder)
+        if uid is None or directory.uid not in ("", uid):
+            stale.append(directory)
         else:
             existing_jobs.append(uid)
     return tuple(existing_jobs), tuple(stale)

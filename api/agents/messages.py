@@ -53,7 +53,7 @@ class Malformed(Exception):
 
 
 @dataclass(frozen=True)
-class JobFolder:
+class JobDirectory:
     """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it."""
 
     project: str
@@ -77,7 +77,7 @@ class Hello:
     join_token: str = field(default="", repr=False)
     pool: str = ""
     report_seq: int = 0
-    kept: tuple[JobFolder, ...] = ()
+    kept: tuple[JobDirectory, ...] = ()
     orphans: frozenset[str] = frozenset()
     """IDs of instances running on the machine without a directory in this agent. Some may belong to other nodes."""
     uptime: float = 0.0
@@ -126,7 +126,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             join_token=message.join_token,
             pool=message.pool,
             report_seq=message.report_seq,
-            kept=folders_from_wire(message.kept),
+            kept=directories_from_wire(message.kept),
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
             uptime=message.uptime_ms / 1000,
             epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,
@@ -135,12 +135,16 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
         raise Malformed(f"hello.{error}") from error
 
 
-def folders_from_wire(folders: Sequence[wire.JobFolder]) -> tuple[JobFolder, ...]:
-    return tuple(JobFolder(folder.project, folder.job, folder.job_uid) for folder in folders[:MAX_INSTANCES])
+def directories_from_wire(directories: Sequence[wire.JobFolder]) -> tuple[JobDirectory, ...]:
+    return tuple(
+        JobDirectory(directory.project, directory.job, directory.job_uid) for directory in directories[:MAX_INSTANCES]
+    )
 
 
-def folders_to_wire(folders: Iterable[JobFolder]) -> list[wire.JobFolder]:
-    return [wire.JobFolder(project=folder.project, job=folder.job, job_uid=folder.uid) for folder in folders]
+def directories_to_wire(directories: Iterable[JobDirectory]) -> list[wire.JobFolder]:
+    return [
+        wire.JobFolder(project=directory.project, job=directory.job, job_uid=directory.uid) for directory in directories
+    ]
 
 
 def parse_report(message: wire.Report, node: str, now: float) -> tuple[int, Instance]:
@@ -251,8 +255,8 @@ def command_to_wire(command: Command) -> wire.Command:
         case PullImage(image=image, login=login, always=always):
             message.pull.CopyFrom(wire.Pull(image=image, login=login, always=always))
         case ReadOutput():
-            folder = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
-            query = wire.ReadOutput(folder=folder, instance_id=command.instance, since=command.since)
+            directory = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
+            query = wire.ReadOutput(folder=directory, instance_id=command.instance, since=command.since)
             query.position, query.timestamps = command.position, command.timestamps
             if command.last_lines is not None:
                 query.last_lines = command.last_lines

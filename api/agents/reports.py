@@ -10,9 +10,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_folders, warn
+from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
 from rmctl.api.agents.instances import check_ownership, put_newer
-from rmctl.api.agents.messages import Hello, JobFolder, stop_stray
+from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.canonical_json import Document
@@ -61,13 +61,13 @@ class AgentFacts:
     def __init__(
         self,
         store: Store,
-        forget: Callable[[str, JobFolder], None] = lambda _node, _folder: None,
+        forget: Callable[[str, JobDirectory], None] = lambda _node, _directory: None,
         machine_token: Callable[[str], str] | None = None,
     ) -> None:
         self._store = store
         self._machine_token = machine_token
         self._forget = forget
-        self._job_folders = JobFolders()
+        self._job_directories = JobDirectories()
         self._duplicates = DuplicateAgents()
         self._unresponsive: set[str] = set()
         self._strays: dict[str, tuple[Instance, ...]] = {}
@@ -90,8 +90,8 @@ class AgentFacts:
             if self._duplicates.connected(hello.node, now):
                 self._store.write_all([lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT)])
             self._strays[hello.node] = result.strays
-            deleted = {folder.uid for folder in result.stale_folders}
-            self._job_folders.add(hello.node, *({i.uid for i in hello.instances} - deleted), *result.existing_jobs)
+            deleted = {directory.uid for directory in result.stale_directories}
+            self._job_directories.add(hello.node, *({i.uid for i in hello.instances} - deleted), *result.existing_jobs)
         return result
 
     def _accept(self, tx: Tx, hello: Hello) -> tuple[HelloResult, float]:
@@ -130,7 +130,7 @@ class AgentFacts:
         results = _store_reports(tx, reports)
         for node, _, instance in reports:
             if resources.by_uid(tx, instance.uid) is not None:  # an entry for a deleted job would leak
-                self._job_folders.add(node, instance.uid)
+                self._job_directories.add(node, instance.uid)
         return results
 
     def log_tail(self, node: str, tail: LogTail) -> None:
@@ -158,10 +158,10 @@ class AgentFacts:
             reference for reference in references if not needed & {reference, digest_of(reference) or reference}
         )
 
-    def find_stale_folders(self, folders: Sequence[JobFolder]) -> tuple[JobFolder, ...]:
+    def find_stale_directories(self, directories: Sequence[JobDirectory]) -> tuple[JobDirectory, ...]:
         """Return the directories that belong to deleted jobs."""
         with self._store.read() as tx:
-            return find_stale_folders(tx, folders)
+            return find_stale_directories(tx, directories)
 
     def retry_effects(self, names: Sequence[str]) -> list[BaseException | None]:
         """Retry the effects that are waiting for these nodes or have an unknown outcome. Return each node's error."""
@@ -179,8 +179,8 @@ class AgentFacts:
                 self._track_unresponsive(written.resource)
         for deleted in notifications_of(notifications, ResourceDeleted):
             ref = deleted.resource.ref
-            for node in self._job_folders.remove(deleted.resource.uid):
-                self._forget(node, JobFolder(ref.project, ref.name, deleted.resource.uid))
+            for node in self._job_directories.remove(deleted.resource.uid):
+                self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
 
     def _track_unresponsive(self, node: Resource[Any, Any]) -> None:
         if node.status.phase in UNRESPONSIVE_PHASES:
@@ -287,7 +287,7 @@ class DuplicateAgents:
         self._open.discard(node)
 
 
-class JobFolders:
+class JobDirectories:
     """Tracks which nodes have a directory for each job. Thread-safe, since reports and deletions use other threads."""
 
     def __init__(self) -> None:

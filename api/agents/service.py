@@ -25,10 +25,10 @@ from rmctl.api.agents.hello import HelloResult, Restored, StaleDatabase, Welcome
 from rmctl.api.agents.join import PermissionDenied, Unauthenticated
 from rmctl.api.agents.messages import (
     Hello,
-    JobFolder,
+    JobDirectory,
     Malformed,
-    folders_from_wire,
-    folders_to_wire,
+    directories_from_wire,
+    directories_to_wire,
     hello_of,
     parse_log_tail,
     parse_message,
@@ -97,7 +97,9 @@ def build(
     machine_token: Callable[[str], str] | None = None,
 ) -> AgentService:
     """Build the service on top of a store, wired up as in the server."""
-    facts = AgentFacts(store, lambda node, folder: connections.notify(node, forget_command(folder)), machine_token)
+    facts = AgentFacts(
+        store, lambda node, directory: connections.notify(node, forget_command(directory)), machine_token
+    )
     service = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
     if store.server:
         store.subscribe(partial(follow_servers, store.server, connections, service.resync))
@@ -116,9 +118,9 @@ def follow_servers(
                 resync()
 
 
-def forget_command(folder: JobFolder) -> ForgetJob:
+def forget_command(directory: JobDirectory) -> ForgetJob:
     """Build a Forget command. Its ID depends only on the job, so the agent executes it once even if it is resent."""
-    return ForgetJob(f"{folder.uid}:forget", folder.uid, folder.project, folder.job, folder.uid)
+    return ForgetJob(f"{directory.uid}:forget", directory.uid, directory.project, directory.job, directory.uid)
 
 
 class AgentService:
@@ -278,7 +280,7 @@ class AgentService:
                     fence_seconds=welcomed.fence_seconds,
                     superseded=welcomed.superseded,
                     report_seq=hello.report_seq,
-                    gone=folders_to_wire(welcomed.stale_folders),
+                    gone=directories_to_wire(welcomed.stale_directories),
                     epoch=epoch,
                 )
 
@@ -318,8 +320,10 @@ class AgentService:
                     )
                 ack = wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)
                 if up.heartbeat.kept:
-                    stale = await self._write(self._facts.find_stale_folders, folders_from_wire(up.heartbeat.kept))
-                    ack.gone.extend(folders_to_wire(stale))
+                    stale = await self._write(
+                        self._facts.find_stale_directories, directories_from_wire(up.heartbeat.kept)
+                    )
+                    ack.gone.extend(directories_to_wire(stale))
                 await self._heartbeats.store(node)
                 await stream.write(wire.Down(ack=ack))
             case "report":

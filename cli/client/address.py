@@ -54,7 +54,7 @@ def parse_address(text: str) -> Address:
     return Address(scheme, host, int(match[2]))
 
 
-def data_folder() -> Path:
+def data_directory() -> Path:
     """Return the default data directory: `RM_DATA` if set, otherwise `rmctl` under the user's state directory."""
     override = os.environ.get("RM_DATA")
     if override:
@@ -64,4 +64,4 @@ def data_folder() -> Path:
 
 
 def default_address() -> Address:
-    return parse_address(f"unix:{(data_folder() / 'rmctl.sock').absolute()}")
+    return parse_address(f"unix:{(data_directory() / 'rmctl.sock').absolute()}")

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.agent_options import check_address, check_capability, check_capacity, parse_label
-from rmctl.cli.client.address import data_folder
+from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.contexts import read_token
 from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.targets import wire_name
@@ -83,13 +83,13 @@ def agent(
         check_address(address)
     labels = dict(map(parse_label, label or ()))
     capabilities = tuple(map(check_capability, capability or ()))
-    data_dir = data or data_folder() / "agents" / name
+    data_dir = data or data_directory() / "agents" / name
     if stop_jobs:
         from rmctl.agent import main as agent_main
 
         return agent_main.stop_jobs(data_dir.absolute())
     secret = _join_token(token, token_file)
-    server_address = server or os.environ.get("RM_AGENTS") or f"unix:{(data_folder() / 'agents.sock').absolute()}"
+    server_address = server or os.environ.get("RM_AGENTS") or f"unix:{(data_directory() / 'agents.sock').absolute()}"
     from rmctl.agent.main import main
     from rmctl.agent.settings import AgentSettings
     from rmctl.cli.server.logging import configure

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import data_folder
+from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.formats import emit_json
@@ -139,7 +139,7 @@ def restore(
     from rmctl.store.maintenance import restore as restoring
 
     _check_store(store)
-    data_dir = (data or data_folder()).absolute()
+    data_dir = (data or data_directory()).absolute()
     target = str(data_dir)
     try:
         if verify_only:

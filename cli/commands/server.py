@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import data_folder
+from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, Unreachable, UsageError
@@ -61,7 +61,7 @@ def server(
         raise UsageError(f"--store: {problem}")
     run = import_module("rmctl.cli.server.main").run
     code = run(
-        data=data or data_folder(),
+        data=data or data_directory(),
         http=tuple(http or ()),
         agents=tuple(agents or ()),
         config=config,

@@ -54,8 +54,8 @@ NODES = (
 class Processes:
     """Starts the demo's processes and stops them by PID. `report` is called with a line as each becomes ready."""
 
-    def __init__(self, folder: Path, listen: str, report: Callable[[str], None]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, listen: str, report: Callable[[str], None]) -> None:
+        self.directory = directory
         self._listen = listen
         self._report = report
         self._server: subprocess.Popen[str] | None = None
@@ -77,22 +77,22 @@ class Processes:
 
         A kind resolves relative paths against its own directory, so the originals would write into the installation.
         """
-        target = self.folder / ".rm" / "resource-managers"
+        target = self.directory / ".rm" / "resource-managers"
         target.mkdir(parents=True, exist_ok=True)
         for definition in definitions:
             shutil.copyfile(definition, target / definition.name)
-        self.write_settings(DEFINITION_SETTINGS.format(project=json.dumps(str(self.folder), ensure_ascii=False)))
+        self.write_settings(DEFINITION_SETTINGS.format(project=json.dumps(str(self.directory), ensure_ascii=False)))
 
     def write_settings(self, text: str) -> None:
         """Write the server's settings file. Call this before `start_server`."""
-        (self.folder / SETTINGS).write_text(text)
+        (self.directory / SETTINGS).write_text(text)
 
     def start_server(self) -> None:
         self._server = self._start_server_process()
         self._restarter.start()
 
     def start_agent(self, plan: NodePlan, subnet: int, token: str) -> None:
-        args = ["--node", plan.name, "--pool", POOL, "--server", f"unix:{self.folder}/agents.sock"]
+        args = ["--node", plan.name, "--pool", POOL, "--server", f"unix:{self.directory}/agents.sock"]
         args += ["--capacity", str(plan.capacity), "--zone", plan.zone, "--address", plan.address(subnet)]
         for capability in plan.capabilities:
             args += ["--capability", capability]
@@ -104,7 +104,7 @@ class Processes:
 
     def start_node(self, name: str, flags: Sequence[str], environment: Mapping[str, str]) -> str:
         """Start an agent with its own data directory, and return its readiness line."""
-        args = ["agent", *flags, "--data", str(self.folder / "agents" / name), "--engine", "none"]
+        args = ["agent", *flags, "--data", str(self.directory / "agents" / name), "--engine", "none"]
         self._agents[name], line = self._start(args, name, environment)
         return line.removeprefix("rmctl ")
 
@@ -130,12 +130,12 @@ class Processes:
     def _stop_jobs(self, name: str) -> None:
         from rmctl.agent.jobs.cleanup import stop_all
 
-        stop_all(self.folder / "agents" / name)
+        stop_all(self.directory / "agents" / name)
 
     def _start_server_process(self) -> subprocess.Popen[str]:
-        args = ["server", "--data", str(self.folder), "--http", self._listen]
-        if (self.folder / SETTINGS).exists():
-            args += ["--config", str(self.folder / SETTINGS)]
+        args = ["server", "--data", str(self.directory), "--http", self._listen]
+        if (self.directory / SETTINGS).exists():
+            args += ["--config", str(self.directory / SETTINGS)]
         server, line = self._start(args, "server", self._server_environment)
         self._report(line.removeprefix("rmctl "))
         return server
@@ -150,7 +150,7 @@ class Processes:
 
     def _start(self, args: list[str], name: str, environment: Mapping[str, str]) -> tuple[subprocess.Popen[str], str]:
         """Start a process and return it with its first output line, which reports readiness. Raises CliError."""
-        log = (self.folder / f"{name}.log").open("ab")
+        log = (self.directory / f"{name}.log").open("ab")
         self._logs.append(log)
         process = subprocess.Popen(
             [sys.executable, "-m", "rmctl", *args],
@@ -165,7 +165,7 @@ class Processes:
         line = process.stdout.readline().rstrip("\n")
         if "ready" not in line:
             process.wait()
-            raise CliError(f"{name} did not start: {_last_line(self.folder / f'{name}.log')}")
+            raise CliError(f"{name} did not start: {_last_line(self.directory / f'{name}.log')}")
         threading.Thread(target=_drain, args=(process.stdout,), daemon=True).start()
         return process, line
 

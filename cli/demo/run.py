@@ -80,15 +80,15 @@ def parse_expectation(text: str) -> Expectation:
 
 def run(*, once: bool = False, data: Path | None = None) -> int:
     """Return 0 after Ctrl-C or, with `once`, if every example reached its expected state. Otherwise return 1."""
-    folder = (data or Path(".demo")).absolute()
-    address = f"unix:{folder}/rmctl.sock"
+    directory = (data or Path(".demo")).absolute()
+    address = f"unix:{directory}/rmctl.sock"
     parse_address(address)
-    with claim_workspace(folder) as workspace:
-        return _run_in(folder, address, workspace, once=once)
+    with claim_workspace(directory) as workspace:
+        return _run_in(directory, address, workspace, once=once)
 
 
-def _run_in(folder: Path, address: str, workspace: Workspace, *, once: bool) -> int:
-    processes = Processes(folder, workspace.listen, out)
+def _run_in(directory: Path, address: str, workspace: Workspace, *, once: bool) -> int:
+    processes = Processes(directory, workspace.listen, out)
     session = Session(Flags(server=address))
     for signal_number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(signal_number, interrupt)

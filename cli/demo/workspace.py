@@ -28,21 +28,21 @@ class Workspace(NamedTuple):
 
 
 @contextmanager
-def claim_workspace(folder: Path, subnets: range = SUBNETS) -> Iterator[Workspace]:
+def claim_workspace(directory: Path, subnets: range = SUBNETS) -> Iterator[Workspace]:
     """Clear the directory, and hold the first subnet that no other demo is using. Raises CliError."""
-    check_unused(folder)
+    check_unused(directory)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as lock:
         subnet = _lock_subnet(lock, subnets)
-        clear(folder)
+        clear(directory)
         _check_ports(subnet)
         # Demos that start concurrently would all see the default port as free, so only subnet 0 tries it.
         yield Workspace(subnet, f"127.0.0.1:{free_port(0 if subnet else HTTP_PORT)}")
 
 
-def check_unused(folder: Path) -> None:
+def check_unused(directory: Path) -> None:
     """Raise CliError if a demo is running in the directory."""
-    if _is_locked(folder / "lock"):
-        raise CliError(f"a demo is already running in {folder}", hint="stop it with Ctrl-C first")
+    if _is_locked(directory / "lock"):
+        raise CliError(f"a demo is already running in {directory}", hint="stop it with Ctrl-C first")
 
 
 def _lock_subnet(lock: socket.socket, subnets: range) -> int:
@@ -69,23 +69,23 @@ def _check_ports(subnet: int) -> None:
                     ) from None
 
 
-def clear(folder: Path) -> None:
+def clear(directory: Path) -> None:
     """Stop an earlier demo's jobs and remove its files. Raises CliError if the directory is not a demo's."""
     from rmctl.agent.jobs.cleanup import stop_all
 
-    if not folder.exists():
+    if not directory.exists():
         try:
-            folder.mkdir(mode=0o700, parents=True)
+            directory.mkdir(mode=0o700, parents=True)
         except OSError as error:
-            raise BadEnvironment(f"--data {folder}: {error.strerror}; choose another directory") from None
+            raise BadEnvironment(f"--data {directory}: {error.strerror}; choose another directory") from None
         return
     demo_files = {"lock", "state.db", "agents", "rmctl.sock", "agents.sock", "http-token", "tls", "runners"}
     demo_files |= {"server.toml", "aws-credentials"}
-    if any(folder.iterdir()) and not (folder / "lock").exists():
-        raise CliError(f"{folder} is not a demo directory; choose another one with --data")
-    for agent in folder.glob("agents/*"):
+    if any(directory.iterdir()) and not (directory / "lock").exists():
+        raise CliError(f"{directory} is not a demo directory; choose another one with --data")
+    for agent in directory.glob("agents/*"):
         stop_all(agent)
-    for path in folder.iterdir():
+    for path in directory.iterdir():
         if path.name in demo_files or path.suffix in (".log", ".db-wal", ".db-shm") or path.name.startswith("state.db"):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 

@@ -26,14 +26,14 @@ class BadFile(Exception):
 
 def inline_files(document: Document, source: str) -> None:
     """Replace each `from` with the contents of its file. `source` is the manifest's path. Raises BadFile."""
-    folder = Path() if source == STDIN else Path(source).parent
+    directory = Path() if source == STDIN else Path(source).parent
     for path, files in _all_files(document.get("spec")):
         for name, entry in files.items():
             if isinstance(entry, dict) and "from" in entry:
                 field = join_path(path, name)
                 if "text" in entry:
                     raise BadFile(field, "has both text and from; remove one of them")
-                text = _read(folder, entry["from"], f"{field}.from")
+                text = _read(directory, entry["from"], f"{field}.from")
                 rest = {key: value for key, value in entry.items() if key != "from"}
                 files[name] = {"text": text, **rest} if rest else text
 
@@ -50,11 +50,11 @@ def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any]]]:
             yield f"{path}.files", files
 
 
-def _read(folder: Path, name: Any, field: str) -> str:
+def _read(directory: Path, name: Any, field: str) -> str:
     if not isinstance(name, str) or not name or "\0" in name:
         raise BadFile(field, "expected a file path")
-    path = folder / name
-    if not path.resolve().is_relative_to(folder.resolve()):
+    path = directory / name
+    if not path.resolve().is_relative_to(directory.resolve()):
         raise BadFile(field, f'"{name}" is outside the manifest directory')
     try:
         data = read_file(str(path))

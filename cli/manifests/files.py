@@ -17,7 +17,7 @@ from rmctl.resources.documents.text import NotUtf8, decode
 
 MAX_BYTES = 16 * 1024 * 1024
 SUFFIXES = (".json", ".yaml", ".yml")
-PIPE_FOLDERS = ("/dev/fd/", "/proc/self/fd/", "/dev/stdin")
+PIPE_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/", "/dev/stdin")
 STDIN = "stdin"
 ERRNO_MESSAGES = {
     errno.ENOENT: messages.NO_FILE,
@@ -55,13 +55,13 @@ def sources(names: list[str], *, recursive: bool = False) -> Iterator[Source]:
             yield _decode(name, read_file(name))
 
 
-def _read_directory(folder: Path, recursive: bool) -> Iterator[Source]:
+def _read_directory(directory: Path, recursive: bool) -> Iterator[Source]:
     """Skip hidden files and directories, where editors, git and macOS store files that are not manifests."""
-    entries = sorted(folder.rglob("*") if recursive else folder.iterdir())
-    visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(folder).parts))
+    entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
+    visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
     files = [path for path in visible if path.suffix.lower() in SUFFIXES and path.is_file()]
     if not files:
-        raise _file_error(str(folder), messages.DIRECTORY)
+        raise _file_error(str(directory), messages.DIRECTORY)
     for path in files:
         yield _decode(str(path), read_file(str(path)))
 
@@ -76,7 +76,7 @@ def read_file(name: str) -> bytes:
         raise _file_error(name, messages.UNREADABLE.format(why=error)) from None
     try:
         mode = os.fstat(descriptor).st_mode
-        if stat.S_ISFIFO(mode) and not name.startswith(PIPE_FOLDERS):
+        if stat.S_ISFIFO(mode) and not name.startswith(PIPE_DIRECTORIES):
             raise _file_error(name, messages.FIFO)
         if stat.S_ISSOCK(mode):
             raise _file_error(name, messages.SOCKET)

@@ -41,16 +41,16 @@ class Cluster:
 
     def __init__(self, settings: ServerSettings, stop: Callable[[], None]) -> None:
         """`stop` is called, from any thread, if the server cannot continue. `failure` then holds the cause."""
-        folder = settings.folder.absolute()
+        directory = settings.directory.absolute()
         self._settings = settings
         self._stop = stop
         self.failure: OutOfStep | None = None
         self.environment = DatabaseTime()
         limits = Limits(settings.store_timeout_seconds, settings.store_connections)
         clock = self.environment.clock
-        self.store = PostgresStore.connect(settings.store, folder, self.environment, WATCHES, clock, limits=limits)
+        self.store = PostgresStore.connect(settings.store, directory, self.environment, WATCHES, clock, limits=limits)
         self.store.on_out_of_step = self._fail
-        self.secrets = SealedSecrets(self.store, folder / "secrets", self.environment.token)
+        self.secrets = SealedSecrets(self.store, directory / "secrets", self.environment.token)
         self.store.write(self.secrets.join)
         server = Server(self.store.server, settings.name or socket.gethostname(), "", VERSION, self.environment.now())
         self.membership = Membership(self.store, self.environment, server)

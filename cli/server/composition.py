@@ -28,7 +28,7 @@ from rmctl.cli.commit import find_commit
 from rmctl.cli.server import experiments
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
-from rmctl.cli.server.settings import ServerSettings, folders
+from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.processes import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
@@ -96,25 +96,25 @@ class Server:
         self._stopping = asyncio.Event()
         self._ready = False
         self._loop = asyncio.get_running_loop()
-        folder = settings.folder.absolute()
-        self.http_socket = folder / "rmctl.sock"
-        self.agents_socket = folder / "agents.sock"
+        directory = settings.directory.absolute()
+        self.http_socket = directory / "rmctl.sock"
+        self.agents_socket = directory / "agents.sock"
         self._http = [listener(address) for address in settings.http]
         self._agent_listeners = [listener(address) for address in settings.agents]
         failpoint = Failpoint(settings.kill_at)
         self._cluster = cluster = _cluster(settings, self._request_stop)
         self._environment = cluster.environment if cluster else Threads()
         self._store = (
-            cluster.store if cluster else Store.open(folder, self._environment, WATCHES, migrated=failpoint.migrated)
+            cluster.store if cluster else Store.open(directory, self._environment, WATCHES, migrated=failpoint.migrated)
         )
         self._store.write(rename_shadowing_kinds)
         if settings.kill_at:
             self._store.subscribe(failpoint.committed)
         self._authority = _authority(
-            folder / "tls", [*self._http, *self._agent_listeners], settings.public_names, cluster
+            directory / "tls", [*self._http, *self._agent_listeners], settings.public_names, cluster
         )
         self._connections = Connections()
-        self._secrets = cluster.secrets if cluster else _secret_files(self._store, folder / "secrets")
+        self._secrets = cluster.secrets if cluster else _secret_files(self._store, directory / "secrets")
         self._relay = cluster.relay(self._connections, self._authority) if cluster else None
         cadence = settings.cadence
         driver = AgentDriver(
@@ -139,7 +139,7 @@ class Server:
         self._definitions = DefinitionHost(
             self._store,
             self._environment,
-            folders(definition_settings.projects),
+            directories(definition_settings.projects),
             RunnerLimits(
                 memory_bytes=definition_settings.memory_mi_b * 1024 * 1024,
                 load_seconds=definition_settings.load_seconds,
@@ -170,7 +170,7 @@ class Server:
         await asyncio.to_thread(self._manager.start)
         self._audit.start()
         self._catalogs.start()
-        token = _listener_token(self._settings.folder) if http else ""
+        token = _listener_token(self._settings.directory) if http else ""
         credentials = self._authority.grpc_credentials() if self._authority else None
         extra_handlers = [self._relay.handler()] if self._relay else []
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
@@ -293,7 +293,7 @@ class Server:
                 version=VERSION,
                 commit=find_commit(),
                 pid=os.getpid(),
-                data=str(settings.folder.absolute()),
+                data=str(settings.directory.absolute()),
                 started_at=self._manager.started_at,
                 listeners=(
                     f"unix:{self.http_socket}",
@@ -351,19 +351,19 @@ def _cluster(settings: ServerSettings, stop: Callable[[], None]) -> Cluster | No
     return Cluster(settings, stop)
 
 
-def _secret_files(store: Store, folder: Path) -> SecretFiles:
+def _secret_files(store: Store, directory: Path) -> SecretFiles:
     """Open the secret files, first moving any sealed values from a restored PostgreSQL backup into them."""
     with store.read() as tx:
         sealed = any_sealed(tx)
     if sealed:
         from rmctl.store.cluster.sealed_secrets import SealedSecrets
 
-        SealedSecrets(store, folder, Threads().token).move_to_files()
-    return SecretFiles(folder, Threads().token)
+        SealedSecrets(store, directory, Threads().token).move_to_files()
+    return SecretFiles(directory, Threads().token)
 
 
 def _authority(
-    folder: Path, listeners: list[Listener], public_names: Sequence[str], cluster: Cluster | None
+    directory: Path, listeners: list[Listener], public_names: Sequence[str], cluster: Cluster | None
 ) -> Authority | None:
     """Return the certificate authority if any listener uses TLS. Its library is slow to import, so it loads lazily."""
     if not any(entry.tls for entry in listeners):
@@ -371,7 +371,7 @@ def _authority(
     from rmctl.api.certificate_authority import Authority
 
     share = partial(cluster.secrets.share, "authority") if cluster else str
-    return Authority(folder, (*local_host_names(listeners), *public_names), share=share)
+    return Authority(directory, (*local_host_names(listeners), *public_names), share=share)
 
 
 def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:
@@ -388,9 +388,9 @@ def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:
     )
 
 
-def _listener_token(folder: Path) -> str:
+def _listener_token(directory: Path) -> str:
     """Return the TCP listeners' bearer token, which is stored in a file that only the owner can read."""
-    path = folder / "http-token"
+    path = directory / "http-token"
     if not path.exists():
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "w") as file:

@@ -14,7 +14,7 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from rmctl.cli import messages
-from rmctl.cli.client.address import MAX_SOCKET_PATH_BYTES, data_folder
+from rmctl.cli.client.address import MAX_SOCKET_PATH_BYTES, data_directory
 
 if TYPE_CHECKING:
     from rmctl.cli.server.settings import ServerSettings
@@ -51,7 +51,7 @@ def run(
     from rmctl.resources.validation import Invalid
 
     server_log.configure()
-    data = (data or data_folder()).absolute()
+    data = (data or data_directory()).absolute()
     problem = next(filter(None, map(_address_problem, (*http, *agents))), None) or _path_problem(data)
     if problem:
         return _fail(problem, 2)

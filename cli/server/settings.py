@@ -202,7 +202,7 @@ class ServerSettings(Frozen):
     """The failpoint at which the server kills itself, for tests."""
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         return Path(self.data)
 
 
@@ -289,16 +289,16 @@ def _number(text: str) -> int | float | str:
         return text
 
 
-def folders(projects: Mapping[str, str]) -> SearchPath:
+def directories(projects: Mapping[str, str]) -> SearchPath:
     """Return the directories that definitions are loaded from."""
     project_dirs = {name: Path(path).expanduser().absolute() for name, path in projects.items()}
     cwd = Path.cwd()
     if "default" not in project_dirs and (cwd / ".rm").is_dir():
         project_dirs["default"] = cwd
-    return SearchPath(user_folder(), project_dirs, Path(shipped.__file__).parent)
+    return SearchPath(user_directory(), project_dirs, Path(shipped.__file__).parent)
 
 
-def user_folder() -> Path:
+def user_directory() -> Path:
     home = os.environ.get("XDG_CONFIG_HOME") or str(Path.home() / ".config")
     return Path(home) / "rmctl"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import out, print_info
-from rmctl.controllers.definitions.files.discovery import FOLDER
+from rmctl.controllers.definitions.files.discovery import DIRECTORY
 from rmctl.controllers.definitions.files.loading import SUFFIX
 from rmctl.controllers.definitions.runner.dev_session import serve
 from rmctl.controllers.runtime.environment import Threads
@@ -26,15 +26,15 @@ TERMINAL_ENV_VARS = ("TERM", "PYTHONBREAKPOINT")
 
 def run_workbench(session: Session, kinds: Sequence[str]) -> int:
     """Run until Ctrl-C. Raises UsageProblem if the current directory has no definition of the kind."""
-    files = {kind: Path.cwd() / ".rm" / FOLDER / f"{kind}{SUFFIX}" for kind in kinds}
+    files = {kind: Path.cwd() / ".rm" / DIRECTORY / f"{kind}{SUFFIX}" for kind in kinds}
     for kind, path in files.items():
         if not path.is_file():
             raise UsageError(f"--dev {kind}: {path} not found", hint=f"rmctl init resource-manager {kind}")
     if len(files) != 1:
         raise UsageError("--dev accepts only one kind; use a separate terminal for each kind")
     ((kind, path),) = files.items()
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, socket.socket(socket.AF_UNIX) as listener:
-        address = Path(folder) / "bench.sock"
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, socket.socket(socket.AF_UNIX) as listener:
+        address = Path(directory) / "bench.sock"
         listener.bind(str(address))
         listener.listen(BACKLOG)
         request = {"kind": kind, "project": session.project, "file": str(path), "socket": str(address)}

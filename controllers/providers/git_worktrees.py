@@ -57,13 +57,13 @@ class GitResult(NamedTuple):
 
 def worktree_path(clone: str, name: str) -> str:
     """Return the path for a worktree, in a dedicated directory next to the clone."""
-    folder = Path(clone)
-    return str(folder.with_name(f"{folder.name}.worktrees") / name)
+    directory = Path(clone)
+    return str(directory.with_name(f"{directory.name}.worktrees") / name)
 
 
 def clone_problem(clone: str) -> str | None:
     """Return the reason why the path is not a clone, or None. A subdirectory of a clone does not count."""
-    if not _is_folder(clone):
+    if not _is_directory(clone):
         return "no such directory"
     result = _git(clone, "rev-parse", "--git-dir")
     return result.error if result.code else None
@@ -71,7 +71,7 @@ def clone_problem(clone: str) -> str | None:
 
 def observe(clone: str, path: str, sha: str) -> Applied | Absent:
     """Return Applied if the worktree exists, belongs to the clone, is at this commit and is clean."""
-    if not _is_folder(path):
+    if not _is_directory(path):
         return Absent()
     common_dir_args = ("rev-parse", "--path-format=absolute", "--git-common-dir")
     clone_dir, worktree_dir = _git(clone, *common_dir_args), _git(path, *common_dir_args)
@@ -141,14 +141,14 @@ def _clear(clone: str, path: str) -> str:
 
 def _is_registered(clone: str, path: str) -> bool:
     """Return True if the clone exists and has an entry for the worktree."""
-    if not _is_folder(clone):
+    if not _is_directory(clone):
         return False
     real = os.path.realpath(path)
     listed = _git(clone, "worktree", "list", "--porcelain").out.split("\n")
     return any(line == f"worktree {candidate}" for candidate in (path, real) for line in listed)
 
 
-def _is_folder(path: str) -> bool:
+def _is_directory(path: str) -> bool:
     """Return True if the path is a directory. An unreadable path counts as False."""
     try:
         return Path(path).is_dir()
@@ -164,15 +164,15 @@ def _delete(path: Path) -> None:
         shutil.rmtree(path)
 
 
-def _git(folder: str, *args: str, login: Login | None = None, seconds: float = GIT_SECONDS) -> GitResult:
+def _git(directory: str, *args: str, login: Login | None = None, seconds: float = GIT_SECONDS) -> GitResult:
     """Run git with a timeout, and without a shell, prompts or hooks."""
     try:
         git = subprocess.Popen(
-            ["git", "-C", folder, *args],
+            ["git", "-C", directory, *args],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env=_environment(os.environ, folder, login),
+            env=_environment(os.environ, directory, login),
         )
     except OSError as error:
         return GitResult(-1, "", f"cannot run git: {error.strerror}")
@@ -204,7 +204,7 @@ def _error_message(errors: bytes, code: int) -> str:
     ) or f"exited with status {code}"
 
 
-def _environment(parent_env: Mapping[str, str], folder: str, login: Login | None) -> dict[str, str]:
+def _environment(parent_env: Mapping[str, str], directory: str, login: Login | None) -> dict[str, str]:
     """Build git's environment, dropping inherited GIT_* variables. The token never appears in arguments or files."""
     settings = list(SETTINGS.items())
     if login is not None:
@@ -215,7 +215,10 @@ def _environment(parent_env: Mapping[str, str], folder: str, login: Login | None
             (header, f"Authorization: Basic {secret}"),
         ]  # the empty value clears any headers configured in the clone
     inherited = {name: value for name, value in parent_env.items() if not name.startswith("GIT_")}
-    variables = {"GIT_CONFIG_COUNT": str(len(settings)), "GIT_CEILING_DIRECTORIES": str(Path(folder).resolve().parent)}
+    variables = {
+        "GIT_CONFIG_COUNT": str(len(settings)),
+        "GIT_CEILING_DIRECTORIES": str(Path(directory).resolve().parent),
+    }
     for number, (name, value) in enumerate(settings):
         variables |= {f"GIT_CONFIG_KEY_{number}": name, f"GIT_CONFIG_VALUE_{number}": value}
     return {**inherited, **NON_INTERACTIVE_ENV, **variables}

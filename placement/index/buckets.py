@@ -40,12 +40,12 @@ class BucketIndex:
     __slots__ = (
         "_requested_resources",
         "_sample_request",
+        "bucket_by_node",
         "calendar",
         "classes",
         "moves",
         "ports",
         "rejection_counts",
-        "bucket_by_node",
     )
 
     def __init__(self, asks: tuple[bool, bool, bool], ports: tuple[str, ...], like: Request | None = None) -> None:

@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.job_entry import MAX_JOBS, REFUSED_FIELDS, JobEntry
+from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
@@ -82,7 +82,8 @@ class BundleSpec(Spec):
     """Delete the bundle this long after its last job has completed or failed permanently. If unset, the bundle is
     never deleted automatically."""
     jobs: Annotated[
-        tuple[JobEntry, ...], Field(min_length=1, max_length=MAX_JOBS, json_schema_extra=merged_by("jobName"))
+        tuple[JobEntry, ...],
+        Field(min_length=1, max_length=MAX_JOBS_PER_BUNDLE, json_schema_extra=merged_by("jobName")),
     ]
     """The jobs in each replica. The limit of 64 includes the additional jobs created by `count`."""
 
@@ -100,9 +101,9 @@ class BundleSpec(Spec):
                     f'"{entry.job_name}" clashes with a replica of "{other.job_name}", which has count: {other.count}'
                 )
                 raise InvalidField(f"jobs[{index}].jobName", message)
-        if len(entries) + len(names) > MAX_JOBS:
+        if len(entries) + len(names) > MAX_JOBS_PER_BUNDLE:
             raise InvalidField(
-                "jobs", f"must have at most {MAX_JOBS} jobs including count, got {len(entries) + len(names)}"
+                "jobs", f"must have at most {MAX_JOBS_PER_BUNDLE} jobs including count, got {len(entries) + len(names)}"
             )
         for index, entry in enumerate(self.jobs):
             for field, others in (("coLocateWith", entry.co_locate_with), ("separateFrom", entry.separate_from)):

@@ -17,10 +17,10 @@ from rmctl.resources.kinds.job_files import Files, ReloadSignal
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
-from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER, split_mode
+from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
-MAX_JOBS = 64
+MAX_JOBS_PER_BUNDLE = 64
 """Maximum number of jobs per bundle replica."""
 VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
@@ -144,10 +144,10 @@ def _within_job_directory(value: str) -> str:
 
 def _volumes(value: dict[str, str]) -> dict[str, str]:
     for path, source in value.items():
-        for folder in (path, split_mode(source)[0]) if source.startswith("/") else (path,):
-            if not folder.startswith("/") or ".." in folder.split("/") or set(folder) & {"\0", ":"}:
-                raise ValueError(f'"{folder}" must be an absolute path without ".." or ":"')
-        if path.rstrip("/") in ("", JOB_FOLDER, SOCKET_FOLDER):
+        for directory in (path, split_mode(source)[0]) if source.startswith("/") else (path,):
+            if not directory.startswith("/") or ".." in directory.split("/") or set(directory) & {"\0", ":"}:
+                raise ValueError(f'"{directory}" must be an absolute path without ".." or ":"')
+        if path.rstrip("/") in ("", JOB_DIRECTORY, SOCKET_DIRECTORY):
             raise ValueError(f'"{path}" is reserved; mount the volume at a different path')
         if not source.startswith("/") and not VOLUME.fullmatch(source):
             raise ValueError(f'"{source}" must be a directory such as /srv/data, or a volume name (a-z, 0-9, - and _)')
@@ -469,7 +469,7 @@ class JobEntry(GivenWork):
     template: Text | None = None
     """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
     if one exists."""
-    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_JOBS)] = 1
+    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_JOBS_PER_BUNDLE)] = 1
     """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on."""
     node: JobName | None = None
     """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""

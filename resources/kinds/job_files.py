@@ -11,7 +11,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.model import Bool, Count, Frozen, Text, describe_type
-from rmctl.resources.records.images import JOB_FOLDER
+from rmctl.resources.records.images import JOB_DIRECTORY
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
 
 KIB = 1024
@@ -135,8 +135,8 @@ def path_problem(path: str) -> str | None:
         return f"must be {posixpath.normpath(path).replace('//', '/')}" if path not in (".", "/") else "is a directory"
     if path.startswith("/") and ":" in path:
         return "must not contain a colon"
-    if f"{path}/".startswith(f"{JOB_FOLDER}/"):
-        return f"is in the job directory: use {path.removeprefix(JOB_FOLDER).removeprefix('/') or 'a relative path'}"
+    if f"{path}/".startswith(f"{JOB_DIRECTORY}/"):
+        return f"is in the job directory: use {path.removeprefix(JOB_DIRECTORY).removeprefix('/') or 'a relative path'}"
     if len(path.encode()) > MAX_PATH_BYTES or max(len(component.encode()) for component in components) > MAX_NAME_BYTES:
         return f"is too long: the limit is {MAX_PATH_BYTES} bytes, and {MAX_NAME_BYTES} per path component"
     return None
@@ -158,9 +158,9 @@ def nesting_problem(paths: Collection[str]) -> str | None:
     if len(paths) > MAX_FILES:
         return f"must have at most {MAX_FILES} files, got {len(paths)}"
     for path in sorted(paths):
-        folder = next((parent for parent in _parents(path) if parent in paths), None)
-        if folder is not None:
-            return f'"{folder}" cannot be both a file and a parent directory of "{path}"'
+        directory = next((parent for parent in _parents(path) if parent in paths), None)
+        if directory is not None:
+            return f'"{directory}" cannot be both a file and a parent directory of "{path}"'
     return None
 
 

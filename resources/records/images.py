@@ -14,9 +14,9 @@ DIGEST = re.compile(r"[A-Za-z0-9+._-]{1,32}:[0-9a-fA-F]{32,128}", re.ASCII)
 REFERENCE = re.compile(
     rf"(?:{HOST}/)?{NAME}(?:/{NAME})*(?::[A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}})?(?:@{DIGEST.pattern})?", re.ASCII
 )
-JOB_FOLDER = "/rmctl"
+JOB_DIRECTORY = "/rmctl"
 """The mount point of the job directory inside a container."""
-SOCKET_FOLDER = "/run/rmctl"
+SOCKET_DIRECTORY = "/run/rmctl"
 """The mount point of the agent's socket directory inside a container."""
 
 
@@ -62,5 +62,5 @@ def registry_of(reference: str) -> str:
 
 def split_mode(source: str) -> tuple[str, str]:
     """Split a mount source into its directory and mode. The mode is `:ro` if read-only, and otherwise empty."""
-    folder = source.removesuffix(":ro")
-    return folder, source[len(folder) :]
+    directory = source.removesuffix(":ro")
+    return directory, source[len(directory) :]

@@ -15,7 +15,7 @@ from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 
 PRIVATE_FILE = 0o600
-PRIVATE_FOLDER = 0o700
+PRIVATE_DIRECTORY = 0o700
 DIGEST_LENGTH = 12
 INDEX_PREFIX = "secret/"
 SEALING_KEY = "sealing-key"
@@ -25,9 +25,9 @@ SEALING_KEY = "sealing-key"
 class SecretFiles:
     """Stores secret values in one file per secret, `PROJECT/NAME.json`. Writes replace the file atomically."""
 
-    def __init__(self, folder: Path, token: Callable[[], str]) -> None:
+    def __init__(self, directory: Path, token: Callable[[], str]) -> None:
         """`token` returns a new random string. It is called once, to generate the HMAC key."""
-        self._folder = folder
+        self._directory = directory
         self._token = token
         self._lock = Lock()
         self._key_lock = Lock()
@@ -62,7 +62,7 @@ class SecretFiles:
         return hmac.new(self._key(), text.encode(), hashlib.sha256).hexdigest()
 
     def _path(self, project: str, name: str) -> Path:
-        return self._folder / project / f"{name}.json"
+        return self._directory / project / f"{name}.json"
 
     def _read(self, project: str, name: str) -> dict[str, str]:
         try:
@@ -72,21 +72,21 @@ class SecretFiles:
         return {str(key): str(value) for key, value in values.items()}
 
     def _write(self, project: str, name: str, values: dict[str, str]) -> None:
-        folder = self._folder / project
-        folder.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
-        self._folder.chmod(PRIVATE_FOLDER)
+        directory = self._directory / project
+        directory.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+        self._directory.chmod(PRIVATE_DIRECTORY)
         _replace(self._path(project, name), json.dumps(values).encode())
 
     def _key(self) -> bytes:
         """Return the HMAC key, generating it on first use."""
-        path = self._folder / "key"
+        path = self._directory / "key"
         with self._key_lock:
             try:
                 key = path.read_bytes()
             except FileNotFoundError:
                 key = b""
             if not key:
-                self._folder.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
+                self._directory.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
                 key = self._token().encode()
                 _replace(path, key)
             return key
@@ -101,11 +101,11 @@ def _replace(path: Path, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     new.replace(path)
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(folder)
+        os.fsync(directory)
     finally:
-        os.close(folder)
+        os.close(directory)
 
 
 class SecretKey(NamedTuple):

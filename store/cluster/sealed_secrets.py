@@ -23,13 +23,13 @@ NONCE_BYTES = 12
 class SealedSecrets(SecretFiles):
     """Stores values under the ID of their encryption key, so that a server with the wrong key cannot overwrite any."""
 
-    def __init__(self, store: Store, folder: Path, token: Callable[[], str]) -> None:
-        super().__init__(folder, token)
+    def __init__(self, store: Store, directory: Path, token: Callable[[], str]) -> None:
+        super().__init__(directory, token)
         self._store = store
 
     def join(self, tx: Tx) -> None:
         """Verify this server's key, and encrypt its file-based secrets into the database. Raises Refused."""
-        path, stored_key_id = self._folder / "key", meta.find(tx, SEALING_KEY)
+        path, stored_key_id = self._directory / "key", meta.find(tx, SEALING_KEY)
         if stored_key_id is not None and not path.exists():
             raise Refused(f"{path} is missing: copy it from another server that uses this database")
         others = [server for server in servers.list_live(tx) if not server.is_overdue(tx.now)]

@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 
 from rmctl.store.cluster.health import Health
 from rmctl.store.cluster.writer import SharedConnection, SharedWriter
-from rmctl.store.db.lock import FolderLock
+from rmctl.store.db.lock import DirectoryLock
 from rmctl.store.db.transaction import Tx, WatchTable
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import OutOfStep, StoreError
@@ -32,8 +32,8 @@ class SharedStore(Store):
         environment: Environment,
         watches: WatchTable,
         *,
-        folder: Path | None = None,
-        lock: FolderLock | None = None,
+        directory: Path | None = None,
+        lock: DirectoryLock | None = None,
         health: Health | None = None,
     ) -> None:
         self.health = health or Health()
@@ -43,7 +43,7 @@ class SharedStore(Store):
         self._commit_signal = environment.signal()
         self._closing = environment.signal()
         self._follower: Task | None = None
-        super().__init__(engine, environment, watches, folder=folder, lock=lock)
+        super().__init__(engine, environment, watches, directory=directory, lock=lock)
 
     def _connect(self) -> SharedConnection:
         return SharedConnection(self.engine.connect(), self.server)

@@ -99,13 +99,13 @@ def library_warning(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> s
     return f"SQLite {text} has the WAL-reset bug (fixed in 3.51.3): this server must be the only writer of its database"
 
 
-def file_system(folder: Path, mounts: str = MOUNTS) -> str:
+def file_system(directory: Path, mounts: str = MOUNTS) -> str:
     """Return the type of the file system that contains a directory, or "" if the kernel does not report it."""
     try:
         lines = Path(mounts).read_text().splitlines()
     except OSError:
         return ""
-    real = os.path.realpath(folder)
+    real = os.path.realpath(directory)
     best, kind = "", ""
     for line in lines:
         left, _, right = line.partition(" - ")
@@ -116,17 +116,19 @@ def file_system(folder: Path, mounts: str = MOUNTS) -> str:
     return kind
 
 
-def network_file_system(folder: Path, mounts: str = MOUNTS) -> str | None:
+def network_file_system(directory: Path, mounts: str = MOUNTS) -> str | None:
     """Return the directory's file system type if SQLite's WAL does not work on it, otherwise None."""
-    kind = file_system(folder, mounts)
+    kind = file_system(directory, mounts)
     return kind if kind.startswith(NETWORK_FILE_SYSTEMS) and kind != "fuseblk" else None
 
 
-def check_local_file_system(folder: Path) -> None:
+def check_local_file_system(directory: Path) -> None:
     """Raise Refused if the data directory is on a network file system."""
-    kind = network_file_system(folder)
+    kind = network_file_system(directory)
     if kind:
-        raise Refused(f"{folder} is on a network file system ({kind}), which is not safe for SQLite: use a local disk")
+        raise Refused(
+            f"{directory} is on a network file system ({kind}), which is not safe for SQLite: use a local disk"
+        )
 
 
 def open_workflow_file(path: Path) -> Engine:

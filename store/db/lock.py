@@ -17,7 +17,7 @@ LOCK_FILE_BYTES = 128
 
 
 @dataclass
-class FolderLock:
+class DirectoryLock:
     """An exclusive lock on a data directory, held until `release` is called or the process exits.
 
     The lock file is never removed. It records the last holder, the store's ID and its newest revision. The directory
@@ -26,7 +26,7 @@ class FolderLock:
 
     path: Path
     descriptor: int
-    folder: int
+    directory: int
     store: str
     revision: int = 0
     _holder: str = "{}"
@@ -53,25 +53,25 @@ class FolderLock:
 
     def release(self) -> None:
         os.close(self.descriptor)
-        os.close(self.folder)
+        os.close(self.directory)
 
 
-def lock_folder(folder: Path) -> FolderLock:
+def lock_directory(directory: Path) -> DirectoryLock:
     """Acquire the lock. Raises Owned, naming the holder's PID, if it is already held."""
-    path = folder / "lock"
+    path = directory / "lock"
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    folder_descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        for fd in (descriptor, folder_descriptor):
+        for fd in (descriptor, directory_descriptor):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         pid = _read(descriptor).get("pid", "unknown")
         os.close(descriptor)
-        os.close(folder_descriptor)
-        raise Owned(f"another server (pid {pid}) owns {folder}") from None
+        os.close(directory_descriptor)
+        raise Owned(f"another server (pid {pid}) owns {directory}") from None
     contents = _read(descriptor)
-    lock = FolderLock(
-        path, descriptor, folder_descriptor, str(contents.get("store", "")), int(contents.get("revision", 0))
+    lock = DirectoryLock(
+        path, descriptor, directory_descriptor, str(contents.get("store", "")), int(contents.get("revision", 0))
     )
     lock.record_store_id(lock.store)
     return lock

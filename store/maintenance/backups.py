@@ -28,7 +28,7 @@ from rmctl.store.errors import Corrupt, Full, Refused
 from rmctl.store.resource_rows import verified
 
 NAME = "backup"
-FOLDER = "backups"
+DIRECTORY = "backups"
 INCOMPLETE_COPY_HINT = "start a server on that directory, then run rmctl backup"
 CHUNK_BYTES = 1024 * 1024
 

@@ -16,7 +16,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.registry import KINDS
 from rmctl.store import pauses
 from rmctl.store.db.engine import DATABASE, check_local_file_system
-from rmctl.store.db.lock import lock_folder
+from rmctl.store.db.lock import lock_directory
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, epochs
 from rmctl.store.maintenance.backups import VerifiedBackup
@@ -41,17 +41,17 @@ class Restored:
     aside: Path | None
 
 
-def restore(file: Path, folder: Path, *, by: str, now: float, replace: bool = False) -> Restored:
+def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool = False) -> Restored:
     """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database."""
     verified = backups.verify(file)
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    check_local_file_system(folder)
-    lock = lock_folder(folder)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    check_local_file_system(directory)
+    lock = lock_directory(directory)
     try:
-        database = folder / DATABASE
+        database = directory / DATABASE
         if database.exists() and not replace:
-            raise Refused(f"{folder} already holds a database")
-        staged = folder / f"{DATABASE}.restored"
+            raise Refused(f"{directory} already holds a database")
+        staged = directory / f"{DATABASE}.restored"
         staged.unlink(missing_ok=True)
         _copy(file, staged)
         _prepare(staged, file, by=by, now=now)
@@ -59,7 +59,7 @@ def restore(file: Path, folder: Path, *, by: str, now: float, replace: bool = Fa
             _record_backup(staged, backups.record_of(verified, str(file.absolute()), now))
         if backups.verify(staged).rows["resources"] != verified.rows["resources"]:
             raise Refused(f"the copy {staged} differs from {file}: check the disk and try again")
-        aside = move_aside(folder, now) if database.exists() else None
+        aside = move_aside(directory, now) if database.exists() else None
         staged.replace(database)
         backups.sync(database)
     finally:
@@ -119,12 +119,12 @@ def _record_backup(staged: Path, record: Document) -> None:
         connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (backups.NAME, canonical(record)))
 
 
-def move_aside(folder: Path, now: float) -> Path:
+def move_aside(directory: Path, now: float) -> Path:
     """Move the replaced database and its WAL into a new subdirectory, and return that directory."""
-    aside = folder / f"replaced-{int(now)}"
+    aside = directory / f"replaced-{int(now)}"
     aside.mkdir(mode=0o700)
     for suffix in SUFFIXES:
-        path = folder / f"{DATABASE}{suffix}"
+        path = directory / f"{DATABASE}{suffix}"
         if path.exists():
             path.rename(aside / path.name)
     return aside

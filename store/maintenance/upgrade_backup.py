@@ -19,9 +19,9 @@ RETAINED_BACKUPS = 2
 """Backups retained per schema revision. Each retry of an interrupted migration creates another."""
 
 
-def create(engine: Engine, folder: Path, revision: str, schema: Schema, now: float) -> Path:
+def create(engine: Engine, directory: Path, revision: str, schema: Schema, now: float) -> Path:
     """Back up the database before migrating it, and log the path. Raises Refused if that fails."""
-    path = folder / backups.FOLDER / f"schema-{revision}-{int(now)}.db"
+    path = directory / backups.DIRECTORY / f"schema-{revision}-{int(now)}.db"
     staged = path.with_name(path.name + ".new")
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -41,16 +41,16 @@ def create(engine: Engine, folder: Path, revision: str, schema: Schema, now: flo
     return path
 
 
-def newest(folder: Path, schema: Schema) -> Path | None:
+def newest(directory: Path, schema: Schema) -> Path | None:
     """Return the newest backup in a data directory whose schema this release supports."""
-    backup_folder = folder / backups.FOLDER
-    candidates = [path for revision in schema.known for path in _of_schema(backup_folder, revision)[:1]]
+    backup_directory = directory / backups.DIRECTORY
+    candidates = [path for revision in schema.known for path in _of_schema(backup_directory, revision)[:1]]
     return max(candidates, key=_created_at, default=None)
 
 
-def _of_schema(backup_folder: Path, revision: str) -> list[Path]:
+def _of_schema(backup_directory: Path, revision: str) -> list[Path]:
     """Return the backups of one schema revision, newest first."""
-    return sorted(backup_folder.glob(f"schema-{revision}-*.db"), key=_created_at, reverse=True)
+    return sorted(backup_directory.glob(f"schema-{revision}-*.db"), key=_created_at, reverse=True)
 
 
 def _created_at(path: Path) -> int:

@@ -16,9 +16,9 @@ GENERATED = "_pb2"
 IGNORED_DIRECTORIES = {".git", ".venv", ".demo", ".docs", ".hypothesis", "__pycache__", "build", "dist"}
 
 
-def files(folder: Path = ROOT) -> Iterator[Path]:
+def files(directory: Path = ROOT) -> Iterator[Path]:
     """Yield every file except build artifacts and caches."""
-    for path in sorted(folder.iterdir()):
+    for path in sorted(directory.iterdir()):
         if path.is_symlink():
             continue
         if path.is_dir():
@@ -28,9 +28,9 @@ def files(folder: Path = ROOT) -> Iterator[Path]:
             yield path
 
 
-def modules(*folders: str) -> list[Path]:
+def modules(*directories: str) -> list[Path]:
     """Return the Python files under these directories, excluding generated code."""
-    paths = [path for folder in folders for path in files(ROOT / folder) if path.suffix == ".py"]
+    paths = [path for directory in directories for path in files(ROOT / directory) if path.suffix == ".py"]
     return [path for path in paths if GENERATED not in path.name]
 
 

@@ -19,9 +19,9 @@ class Workplace:
     """A copy of one program's directory, next to an empty data directory."""
 
     def __init__(self, root: Path, program: Path) -> None:
-        self.folder = root / "work"
+        self.directory = root / "work"
         self.data = root / "data"
-        shutil.copytree(program, self.folder)
+        shutil.copytree(program, self.directory)
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RM_", "RMCTL_"))}
         self.environment = {
             **inherited,
@@ -36,7 +36,7 @@ class Workplace:
     def run(self, *command: str, expect: int = 0) -> str:
         """Run a command to completion and return its output. Fails unless it exits with `expect`."""
         result = subprocess.run(
-            command, cwd=self.folder, env=self.environment, capture_output=True, text=True, check=False
+            command, cwd=self.directory, env=self.environment, capture_output=True, text=True, check=False
         )
         assert result.returncode == expect, (
             f"{' '.join(command)} exited with {result.returncode}:\n{result.stdout}{result.stderr}"
@@ -48,7 +48,7 @@ class Workplace:
         with self._log.open("a") as log:
             process = subprocess.Popen(
                 command,
-                cwd=self.folder,
+                cwd=self.directory,
                 env={**self.environment, **environment},
                 stdout=subprocess.PIPE,
                 stderr=log,

@@ -31,8 +31,8 @@ MEMORY = Path("/dev/shm")
 
 def server(stride: int, offset: int | None, *, lines: bool, jobs: int, names: Sequence[str]) -> int:
     offset = time.time_ns() // 1000 % stride if offset is None else offset
-    with tempfile.TemporaryDirectory(prefix="rmctl-crash-", dir=MEMORY if MEMORY.is_dir() else None) as folder:
-        workspace = Workspace(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="rmctl-crash-", dir=MEMORY if MEMORY.is_dir() else None) as directory:
+        workspace = Workspace(Path(directory))
         baselines = workspace.prepare(names)
         for name, result in baselines.items():
             summary = (
@@ -75,8 +75,8 @@ async def agent(stride: int, offset: int | None) -> int:
     offset = time.time_ns() // 1000 % stride if offset is None else offset
     kills, failures = 0, 0
     for victim, side in (("agent", agent_side), ("shim", shim_side)):
-        with tempfile.TemporaryDirectory(prefix="rmctl-crash-") as folder:
-            async for line, problem in side.trials(Path(folder), stride, offset):
+        with tempfile.TemporaryDirectory(prefix="rmctl-crash-") as directory:
+            async for line, problem in side.trials(Path(directory), stride, offset):
                 kills += 1
                 failures += bool(problem)
                 if problem:

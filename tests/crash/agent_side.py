@@ -19,7 +19,7 @@ COMMAND = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 
 async def count_start_lines(world: World) -> int:
     """Return the number of lines that the agent executes for one StartJob."""
-    counter = world.folder / "lines"
+    counter = world.directory / "lines"
     agent = await world.agent(first=startup_code(counter, 0))
     job = world.job(command=COMMAND)
     await world.send(job)
@@ -30,16 +30,16 @@ async def count_start_lines(world: World) -> int:
     return count
 
 
-async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
+async def trials(directory: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
     """Yield (line, problem) for every `stride`th line. The problem is empty if the trial passed."""
-    async with a_world(folder) as world:
+    async with a_world(directory) as world:
         count = await count_start_lines(world)
         for line in range(1 + offset, count + 1, stride):
             yield line, await trial(world, line)
 
 
 async def trial(world: World, line: int) -> str:
-    first = await world.agent(first=startup_code(world.folder / "lines", line))
+    first = await world.agent(first=startup_code(world.directory / "lines", line))
     job = world.job(command=COMMAND)
     response = await world.send(job)
     if isinstance(response, Applied):  # a different thread interleaving never reached the line

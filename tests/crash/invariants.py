@@ -84,7 +84,7 @@ def _machines(cloud: DurableCloud, nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def acknowledged(life: ServerRun) -> list[str]:
-    path = life.folder / "acknowledged"
+    path = life.directory / "acknowledged"
     return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
 

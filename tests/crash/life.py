@@ -49,15 +49,17 @@ class TracedEnvironment(Simulated):
 class ServerRun:
     """A server with its nodes. `run` starts it, runs a story as a task, and returns once everything has settled."""
 
-    def __init__(self, folder: Path, lines: LineCounter, *, seed: int, start: float, has_cloud: bool = False) -> None:
+    def __init__(
+        self, directory: Path, lines: LineCounter, *, seed: int, start: float, has_cloud: bool = False
+    ) -> None:
         """If `has_cloud` is set, the server has a cloud provider."""
         self.scheduler = Scheduler(seed)
         self.scheduler.offset = start
         self.environment = TracedEnvironment(self.scheduler, lines)
-        self.folder = folder
+        self.directory = directory
         self._life = seed
-        self.outside = ExternalState(folder / "outside.db")
-        self.cloud = DurableCloud(folder / "cloud.db", self.scheduler) if has_cloud else None
+        self.outside = ExternalState(directory / "outside.db")
+        self.cloud = DurableCloud(directory / "cloud.db", self.scheduler) if has_cloud else None
         self.finished = False
         self.on_tick: Callable[[float], None] = lambda _now: None
         self.store: Store | None = None
@@ -89,7 +91,7 @@ class ServerRun:
 
     def acknowledge(self, line: str) -> None:
         """Record a response to the client in a file that survives the process."""
-        descriptor = os.open(self.folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        descriptor = os.open(self.directory / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         os.write(descriptor, f"{line}\n".encode())
         os.close(descriptor)
 
@@ -114,7 +116,7 @@ class ServerRun:
         DROPPED.append(self)
 
     def _boot(self) -> None:
-        self.store = Store.open(self.folder / "data", self.environment, WATCHES, synchronous="OFF")
+        self.store = Store.open(self.directory / "data", self.environment, WATCHES, synchronous="OFF")
         connections = Connections(lambda: SimFuture(self.environment.signal()))
         facts = UnbatchedFacts(self.store, machine_token=join_token)
         drivers: list[EffectDriver] = [AgentDriver(connections)]

@@ -17,9 +17,9 @@ from tests.support.agent_world import World, a_world, attempt
 COMMAND = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 
 
-async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
+async def trials(directory: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
     """Yield (line, problem) for every `stride`th line. The problem is empty if the trial passed."""
-    async with a_world(folder) as world:
+    async with a_world(directory) as world:
         count = await count_start_lines(world)
         for line in range(1 + offset, count + 1, stride):
             yield line, await trial(world, line)
@@ -71,7 +71,7 @@ async def trial(world: World, line: int) -> str:
 
 
 def _counter(world: World) -> Path:
-    path = world.folder / "shim-lines"
+    path = world.directory / "shim-lines"
     path.write_bytes(bytes(SIZE))
     return path
 

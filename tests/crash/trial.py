@@ -44,9 +44,9 @@ class TrialResult:
 class Workspace:
     """A worker's directories: one with the initial state of each story, and one for trials."""
 
-    def __init__(self, folder: Path, trial: str = "trial") -> None:
-        self.folder = folder
-        self._trial = folder / trial
+    def __init__(self, directory: Path, trial: str = "trial") -> None:
+        self.directory = directory
+        self._trial = directory / trial
         self._clock = mmap(-1, 8)
 
     def prepare(self, names: Sequence[str]) -> dict[str, TrialResult]:
@@ -69,7 +69,7 @@ class Workspace:
             life.drop()
             (directory / "acknowledged").unlink(missing_ok=True)
             (directory / "clock").write_text(str(life.scheduler.now))
-            shutil.copytree(directory, self.folder / story.name)
+            shutil.copytree(directory, self.directory / story.name)
         return {name: self._measure(BY_NAME[name]) for name in names}
 
     def trials(self, points: Sequence[tuple[str, int]], jobs: int) -> Iterator[tuple[tuple[str, int], TrialResult]]:
@@ -91,7 +91,7 @@ class Workspace:
             os.waitpid(child, 0)
 
     def _run_trials(self, points: Sequence[tuple[str, int]], number: int, write_fd: int) -> None:
-        workspace = Workspace(self.folder, f"trial-{number}")
+        workspace = Workspace(self.directory, f"trial-{number}")
         with os.fdopen(write_fd, "w") as result:
             for name, at in points:
                 outcome = workspace.trial(BY_NAME[name], at)
@@ -155,8 +155,8 @@ class Workspace:
             self._run(story, directory, lines)
             return list(digests.items())
 
-        status = self._forked(collect, self.folder / "digests")
-        result = _result(self.folder / "digests")
+        status = self._forked(collect, self.directory / "digests")
+        result = _result(self.directory / "digests")
         if not isinstance(result, list):
             raise RuntimeError(f"{story.name} did not finish, status {status}: {result}")
         return dict(result)
@@ -168,7 +168,7 @@ class Workspace:
             directory.mkdir(parents=True)
             self._set_clock(START)
         else:
-            shutil.copytree(self.folder / story.after, directory)
+            shutil.copytree(self.directory / story.after, directory)
             self._set_clock(float((directory / "clock").read_text()))
         return directory
 
@@ -214,10 +214,10 @@ class Workspace:
         return os.waitpid(child, 0)[1]
 
 
-def digest_of(folder: Path) -> str:
+def digest_of(directory: Path) -> str:
     """Hash all files except the shared-memory index, which SQLite rebuilds when it opens the database."""
     digest = hashlib.sha256()
-    for path in sorted(folder.rglob("*")):
+    for path in sorted(directory.rglob("*")):
         if not path.name.endswith("-shm"):
             digest.update(path.name.encode() + (path.read_bytes() if path.is_file() else b"/"))
     return digest.hexdigest()

@@ -100,8 +100,10 @@ async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
     assert (await world.state(job, "exited")).code == 4
 
 
-@pytest.mark.parametrize("folder", ["node-a", "node-a-new"])
-async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_their_exit(world: World, folder: str):
+@pytest.mark.parametrize("directory", ["node-a", "node-a-new"])
+async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_their_exit(
+    world: World, directory: str
+):
     """This includes a child that left the session and cleared its environment. Other nodes are unaffected."""
     agent = await world.agent()
     await world.agent("node-b")
@@ -115,7 +117,7 @@ async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_
     stray = int((world.work(job) / "stray").read_text())
     await agent.kill()
     shutil.rmtree(agent.data)
-    await world.agent(data=str(world.folder / folder), token=world.join_token("node-a"), wait=False)
+    await world.agent(data=str(world.directory / directory), token=world.join_token("node-a"), wait=False)
     ended = await world.state(job, "exited")
     assert (ended.reason, alive(before.pid), alive(stray)) == ("lost with its agent's memory", False, False)
     assert alive(neighbour.pid)
@@ -325,7 +327,7 @@ async def test_a_job_gets_its_own_environment_and_not_the_agents(world: World):
         "RM_RUNTIME_ROLE": "primary",
         "NORSK_RUNTIME_ROLE": "primary",
         "RM_NODE_ADDRESS": "127.0.0.11",
-        "RM_JOB_SOCKET": str(socket_path(world.folder / "node-a", job.instance)),
+        "RM_JOB_SOCKET": str(socket_path(world.directory / "node-a", job.instance)),
         "RM_PARAM_BIT_RATE": "4500",
         "RM_PARAM_LIVE": "true",
         "RM_PARAM_SHARE": "0.5",
@@ -381,7 +383,7 @@ async def test_a_second_agent_cannot_use_the_same_data_directory(world: World):
     second = await world.agent(wait=False)
     assert await second.ended() == 5
     owner = f"another agent (pid {first.process.pid}) owns {first.data}"
-    assert second.log_text.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another folder"
+    assert second.log_text.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another directory"
 
 
 async def test_a_replaced_instance_is_stopped_when_its_node_reconnects(world: World):

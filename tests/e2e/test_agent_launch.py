@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
@@ -15,13 +15,13 @@ from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
 
 def start(path: Path, *command: str, fence: Path | None = None) -> tuple[InstanceDirectory, Launched | NotLaunched]:
-    folder = InstanceDirectory(path / "i-1")
-    folder.create({})
+    directory = InstanceDirectory(path / "i-1")
+    directory.create({})
     cwd = os.open(path, os.O_RDONLY)
     output = {"folder": str(path / "output"), "keep": 2**20, "facts": {}, "secrets": []}
     env = {"PATH": os.defpath}
     try:
-        return folder, launch(folder, command=command, env=env, cwd=cwd, grace=1, fence=fence, output=output)
+        return directory, launch(directory, command=command, env=env, cwd=cwd, grace=1, fence=fence, output=output)
     finally:
         os.close(cwd)
 
@@ -38,22 +38,22 @@ def start(path: Path, *command: str, fence: Path | None = None) -> tuple[Instanc
 def test_a_launch_fails_for_a_missing_program_or_an_invalid_spec(
     tmp_path: Path, command: tuple[str, ...], reason: str, code: str
 ):
-    folder, result = start(tmp_path, *command)
-    assert (result, folder.is_shim_running(), folder.job()) == (NotLaunched(reason, code), False, None)
+    directory, result = start(tmp_path, *command)
+    assert (result, directory.is_shim_running(), directory.job()) == (NotLaunched(reason, code), False, None)
 
 
 def test_a_locked_instance_is_not_started_again(tmp_path: Path):
-    folder, first = start(tmp_path, "sleep", "1000")
+    directory, first = start(tmp_path, "sleep", "1000")
     assert isinstance(first, Launched)
     try:
         assert start(tmp_path, "touch", "again")[1] == NotLaunched("this instance is being started")
     finally:
-        folder.request_stop("stopped", "stopped as asked", 0)
+        directory.request_stop("stopped", "stopped as asked", 0)
         first.shim.terminate()
         first.shim.wait()
-    exit_status = folder.exit()
+    exit_status = directory.exit()
     assert exit_status is not None
-    assert (exit_status.signal, exit_status.reason, folder.is_shim_running(), (tmp_path / "again").exists()) == (
+    assert (exit_status.signal, exit_status.reason, directory.is_shim_running(), (tmp_path / "again").exists()) == (
         15,
         "stopped as asked",
         False,
@@ -64,8 +64,8 @@ def test_a_locked_instance_is_not_started_again(tmp_path: Path):
 def test_a_job_with_an_expired_fence_is_not_started(tmp_path: Path):
     """The start request was delayed until the node was cut off, so the job may be running elsewhere by now."""
     write_fence(tmp_path / "fence", boottime() - 1)
-    folder, result = start(tmp_path, "touch", "ran", fence=tmp_path / "fence")
-    assert (result, folder.job(), (tmp_path / "ran").exists()) == (
+    directory, result = start(tmp_path, "touch", "ran", fence=tmp_path / "fence")
+    assert (result, directory.job(), (tmp_path / "ran").exists()) == (
         NotLaunched("touch: cut off from the server"),
         None,
         False,

@@ -8,7 +8,7 @@ import json
 import anyio
 import pytest
 
-from tests.support.fake_agents import FakeAgents, prepare_folder
+from tests.support.fake_agents import FakeAgents, prepare_directory
 from tests.support.fleet import a_fleet
 
 AGENTS = 40
@@ -19,9 +19,9 @@ AGENTS = 40
 async def test_agents_reconnect_after_a_server_restart():
     names = [f"node-{number:02d}" for number in range(AGENTS)]
     with a_fleet() as fleet:
-        prepare_folder(fleet.folder, names)
+        prepare_directory(fleet.directory, names)
         server = await asyncio.to_thread(fleet.server)
-        fakes = FakeAgents(f"unix:{fleet.folder}/agents.sock", names)
+        fakes = FakeAgents(f"unix:{fleet.directory}/agents.sock", names)
         async with fakes.running():
             with anyio.fail_after(60):
                 await fakes.all_connected()

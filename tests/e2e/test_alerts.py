@@ -22,7 +22,7 @@ DELIVERY_TIMEOUT_SECONDS = 60.0
 @pytest.fixture(scope="module")
 def site() -> Iterator[tuple[Fleet, Inbox]]:
     with a_mail_server() as (port, inbox), a_fleet() as fleet:
-        config = Path(fleet.folder) / "server.toml"
+        config = Path(fleet.directory) / "server.toml"
         config.write_text(f'[mail]\nhost = "127.0.0.1"\nport = {port}\nfrom = "rmctl@example.org"\n')
         fleet.server("--config", str(config))
         yield fleet, inbox

@@ -68,7 +68,7 @@ def test_a_restored_server_is_paused_until_resumed(site: Site, tmp_path: Path) -
     assert (rejected.code, rejected.err.splitlines()[1]) == (5, "hint: --replace moves it aside")
     restored = site.rmctl("restore", str(file), "--replace")
     assert restored.code == 0, restored.err
-    (replaced,) = site.fleet.folder.glob("replaced-*")
+    (replaced,) = site.fleet.directory.glob("replaced-*")
     assert [path.name for path in replaced.iterdir()] == ["state.db"]
     assert f"the previous database is in {replaced}" in restored.out
 
@@ -116,7 +116,7 @@ def test_a_watch_from_before_the_restore_must_relist(site: Site, tmp_path: Path)
     site.stop()
     assert site.rmctl("restore", str(file), "--replace").code == 0
     site.start()
-    client = Client(parse_address(f"unix:{site.fleet.folder}/rmctl.sock"))
+    client = Client(parse_address(f"unix:{site.fleet.directory}/rmctl.sock"))
     path = "/apis/rmctl/v1/namespaces/default/bundles"
     with pytest.raises(ApiStatusError) as refused:
         next(client.stream(path, {"watch": "1", "resourceVersion": seen}))
@@ -147,7 +147,7 @@ def test_a_backup_under_load_is_consistent_and_contains_all_acknowledged_writes(
     finally:
         done.set()
         worker.join()
-    assert list((site.fleet.folder / "backups").iterdir()) == []
+    assert list((site.fleet.directory / "backups").iterdir()) == []
 
 
 def sql(statement: str) -> Callable[[Path], None]:
@@ -180,7 +180,7 @@ def test_a_corrupt_backup_is_rejected_and_changes_nothing(site: Site, tmp_path: 
     intact = tmp_path / "whole.db"
     assert site.rmctl("backup", str(intact)).code == 0
     site.stop()
-    before = {path.name: path.stat().st_mtime_ns for path in site.fleet.folder.glob("state.db*")}
+    before = {path.name: path.stat().st_mtime_ns for path in site.fleet.directory.glob("state.db*")}
     for number, (expected, damage) in enumerate(CORRUPTIONS.items()):
         file = tmp_path / f"{number}.db"
         shutil.copy(intact, file)
@@ -188,7 +188,7 @@ def test_a_corrupt_backup_is_rejected_and_changes_nothing(site: Site, tmp_path: 
         result = site.rmctl("restore", str(file), "--replace")
         assert (result.code, result.out, result.err.startswith(f"rmctl: error: {file}: ")) == (5, "", True), result.err
         assert any(part in result.err for part in expected.split("|")), result.err
-        assert {path.name: path.stat().st_mtime_ns for path in site.fleet.folder.glob("state.db*")} == before
+        assert {path.name: path.stat().st_mtime_ns for path in site.fleet.directory.glob("state.db*")} == before
 
 
 def test_a_file_is_overwritten_only_with_replace_and_only_by_a_complete_backup(site: Site, tmp_path: Path) -> None:
@@ -197,7 +197,7 @@ def test_a_file_is_overwritten_only_with_replace_and_only_by_a_complete_backup(s
     rejected = site.rmctl("backup", str(file))
     assert (rejected.code, file.read_text()) == (2, "precious")
     assert site.rmctl("backup", str(tmp_path)).code == 2
-    assert site.rmctl("backup", str(tmp_path / "no" / "folder.db")).code == 5
+    assert site.rmctl("backup", str(tmp_path / "no" / "directory.db")).code == 5
     assert site.rmctl("backup", str(file), "--replace").code == 0
     assert site.rmctl("restore", str(file), "--verify-only").code == 0
     assert file.stat().st_mode & 0o777 == 0o600
@@ -209,7 +209,7 @@ def test_a_file_is_overwritten_only_with_replace_and_only_by_a_complete_backup(s
 
 
 def test_a_backup_removes_partial_files_left_by_a_killed_server(site: Site, tmp_path: Path) -> None:
-    backups = site.fleet.folder / "backups"
+    backups = site.fleet.directory / "backups"
     backups.mkdir()
     for name in ("made-half", "made-half-journal", "schema-0000-1.db"):
         (backups / name).touch()
@@ -228,7 +228,7 @@ def test_a_restore_recognizes_completed_jobs_and_lists_those_that_it_would_start
     assert site.rmctl("backup", str(file)).code == 0
     go.touch()
     assert site.rmctl("delete", "bundle/deleted").code == 0
-    agent = site.fleet.folder / "agents" / "mybox"
+    agent = site.fleet.directory / "agents" / "mybox"
     until(lambda: [path.exists() for path in (d / "told" for d in (agent / "instances").iterdir())] == [True])
     site.stop()
     assert site.rmctl("restore", str(file), "--replace").code == 0
@@ -251,7 +251,7 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
     assert site.rmctl("backup", str(file)).code == 0
     assert site.rmctl("stop", "bundle/stopped", "--now").code == 0
     assert site.rmctl("delete", "bundle/deleted", "--wait").code == 0
-    instances = site.fleet.folder / "agents" / "mybox" / "instances"
+    instances = site.fleet.directory / "agents" / "mybox" / "instances"
     until(lambda: [(path / "told").exists() for path in instances.iterdir()] == [True])
     agent.terminate()
     agent.wait()
@@ -279,16 +279,16 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
 
 
 def test_a_server_on_the_replaced_database_reports_it_as_stale(site: Site, tmp_path: Path) -> None:
-    file, epoch = tmp_path / "backup.db", site.fleet.folder / "agents" / "mybox" / "epoch"
+    file, epoch = tmp_path / "backup.db", site.fleet.directory / "agents" / "mybox" / "epoch"
     assert site.rmctl("backup", str(file)).code == 0
     site.stop()
     assert site.rmctl("restore", str(file), "--replace").code == 0
     site.start()
     until(lambda: json.loads(epoch.read_text())["number"])
     site.stop()
-    (replaced,) = site.fleet.folder.glob("replaced-*")
-    (replaced / "state.db").replace(site.fleet.folder / "state.db")
-    (site.fleet.folder / "lock").unlink()  # as in a copy of the old directory; it records the newest revision
+    (replaced,) = site.fleet.directory.glob("replaced-*")
+    (replaced / "state.db").replace(site.fleet.directory / "state.db")
+    (site.fleet.directory / "lock").unlink()  # as in a copy of the old directory; it records the newest revision
     site.start()
 
     ready = ("get", "node/mybox", "-o", 'jsonpath={.status.conditions[?(@.type=="Ready")].reason}')

@@ -46,9 +46,9 @@ def fleet() -> Iterator[Fleet]:
 @pytest.fixture
 def unchanged(fleet: Fleet) -> Iterator[None]:
     """Assert that the test leaves every table unchanged."""
-    before = tables(fleet.folder, exclude=VOLATILE_TABLES)
+    before = tables(fleet.directory, exclude=VOLATILE_TABLES)
     yield
-    assert tables(fleet.folder, exclude=VOLATILE_TABLES) == before
+    assert tables(fleet.directory, exclude=VOLATILE_TABLES) == before
 
 
 class Response(NamedTuple):
@@ -58,7 +58,7 @@ class Response(NamedTuple):
 
 def wire(fleet: Fleet, method: str, path: str, data: bytes, media: str = "application/json") -> Response:
     """Send one request with exactly these bytes as its body."""
-    connection: HTTPConnection = UnixConnection(f"{fleet.folder}/rmctl.sock")
+    connection: HTTPConnection = UnixConnection(f"{fleet.directory}/rmctl.sock")
     try:
         connection.request(method, path, data, {"Content-Type": media})
         response = connection.getresponse()
@@ -194,7 +194,7 @@ def test_oversized_input_is_rejected_with_its_limit(fleet: Fleet, tmp_path: Path
     ],
 )
 def test_a_malformed_agent_stream_is_rejected(fleet: Fleet, data: bytes, code: grpc.StatusCode) -> None:
-    with grpc.insecure_channel(f"unix:{fleet.folder}/agents.sock") as channel:
+    with grpc.insecure_channel(f"unix:{fleet.directory}/agents.sock") as channel:
         call = channel.stream_stream("/rmctl.agent.v1.Agents/Session")(iter([data]))
         with pytest.raises(grpc.RpcError) as raised:
             list(call)

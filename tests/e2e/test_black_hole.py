@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.fake_agents import prepare_folder
+from tests.support.fake_agents import prepare_directory
 from tests.support.fake_workers import REJECTION_CODE, Behavior, Workers
 from tests.support.fleet import Fleet, a_fleet
 
@@ -52,10 +52,10 @@ async def test_all_jobs_run_despite_a_black_hole_node(manner: Behavior) -> None:
     names = [f"node-{number}" for number in range(NODES)]
     bad = names[0]
     with a_fleet() as fleet:
-        prepare_folder(fleet.folder, names)
+        prepare_directory(fleet.directory, names)
         await asyncio.to_thread(fleet.server)
         manners: dict[str, Behavior] = {name: manner if name == bad else "obeys" for name in names}
-        workers = Workers(f"unix:{fleet.folder}/agents.sock", manners)
+        workers = Workers(f"unix:{fleet.directory}/agents.sock", manners)
         with anyio.fail_after(600):
             async with workers.running():
                 await asyncio.to_thread(run_bundles, fleet)

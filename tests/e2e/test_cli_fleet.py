@@ -53,7 +53,7 @@ def tick(fleet: Fleet, tmp_path: Path) -> Iterator[str]:
 
 def test_a_healthy_server_logs_only_node_connections(fleet: Fleet, tick: str) -> None:
     """The server's log may share a terminal with the user's commands."""
-    lines = (fleet.folder / "server.log").read_text(encoding="utf-8").splitlines()
+    lines = (fleet.directory / "server.log").read_text(encoding="utf-8").splitlines()
     assert [json.loads(line)["event"] for line in lines] == ["node connected"]
 
 
@@ -201,7 +201,7 @@ def test_each_outcome_has_its_exit_code(fleet: Fleet, tick: str) -> None:
             ("get", "bundle/nosuch"),
             ("get", "nosuchkind"),
             ("wait", "bundle/tick", "--for=condition=Stalled", "--timeout=10ms"),
-            ("get", "pools", "--server", f"unix:{fleet.folder}/none.sock"),
+            ("get", "pools", "--server", f"unix:{fleet.directory}/none.sock"),
             ("delete", "job/tick/primary/clock"),
             ("delete", "pool/default"),
             ("server",),

@@ -132,9 +132,9 @@ def test_a_private_image_runs_once_the_job_has_a_login(shop: ContainerFleet, sit
     login = "container: {login: {secret: registry, key: example}}"
     applied = shop.apply(manifest.replace("image: ", f"{login}\n      image: "))
     assert applied.code == 0, applied.err
-    files = [path for path in shop.fleet.folder.rglob("*") if path.is_file()]
+    files = [path for path in shop.fleet.directory.rglob("*") if path.is_file()]
     locations = {
-        path.relative_to(shop.fleet.folder).parts[0] for path in files if PASSWORD.encode() in path.read_bytes()
+        path.relative_to(shop.fleet.directory).parts[0] for path in files if PASSWORD.encode() in path.read_bytes()
     }
     assert locations <= {"secrets"}
 

@@ -190,7 +190,7 @@ async def test_a_shim_that_is_killed_during_a_start_leaves_no_container(world: W
     job = a_job(world, site, LOOP)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(start, world, job)
-        while not (world.folder / "node-a" / "instances" / job.instance / "job.json").exists():
+        while not (world.directory / "node-a" / "instances" / job.instance / "job.json").exists():
             await anyio.lowlevel.checkpoint()
         os.kill(world.shim(job), signal.SIGKILL)
     ended = await world.state(job, "exited")
@@ -243,7 +243,7 @@ async def test_an_agent_that_is_killed_during_a_pull_and_a_start_leaves_one_cont
     agent = await world.agent(engine=engine)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(start, world, job)
-        while not (world.folder / "node-a" / "instances" / job.instance / "shim.json").exists():
+        while not (world.directory / "node-a" / "instances" / job.instance / "shim.json").exists():
             await anyio.lowlevel.checkpoint()
         await agent.kill()
         tasks.cancel_scope.cancel()

@@ -16,7 +16,7 @@ from anyio import to_thread
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.runner import Runner, clear
 from rmctl.agent.jobs.adoption import initial_facts
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.shim.files import replace_json
@@ -30,29 +30,29 @@ from tests.unit.agent.orders import an_order
 KILLED = {"Running": False, "ExitCode": 137}
 
 
-def a_runner(folder: Path, volumes: tuple[str, ...] = ()) -> Runner:
+def a_runner(directory: Path, volumes: tuple[str, ...] = ()) -> Runner:
     binds = ["/shared:/shared", *(f"{volume}:/{volume}" for volume in volumes)]
     settings: dict[str, Any] = {"HostConfig": {"Memory": 64 * 1024 * 1024, "Binds": binds}}
     labels = {volume: {} for volume in volumes}
-    names = {name: str(folder / f"{name}.json") for name in ("started", "reason")}
+    names = {name: str(directory / f"{name}.json") for name in ("started", "reason")}
     return Runner(
-        {"socket": str(folder / "s"), "name": "i1", "grace": 1, "volumes": labels, "container": settings, **names}
+        {"socket": str(directory / "s"), "name": "i1", "grace": 1, "volumes": labels, "container": settings, **names}
     )
 
 
-def reason(folder: Path) -> str:
-    path = folder / "reason.json"
+def reason(directory: Path) -> str:
+    path = directory / "reason.json"
     return json.loads(path.read_text())["reason"] if path.exists() else ""
 
 
-def run_through_restart(folder: Path, docker: FakeDocker, state: dict[str, Any]) -> int:
+def run_through_restart(directory: Path, docker: FakeDocker, state: dict[str, Any]) -> int:
     """Restart the engine under a running container, leaving it in `state`. Return the runner's exit code."""
     with ThreadPoolExecutor(1) as threads:
-        with served(docker, folder / "s"):
-            code = threads.submit(a_runner(folder).run)
+        with served(docker, directory / "s"):
+            code = threads.submit(a_runner(directory).run)
             docker.followed.wait()
             docker.exit_state = state
-        with served(docker, folder / "s"):
+        with served(docker, directory / "s"):
             return code.result()
 
 
@@ -155,12 +155,12 @@ async def test_a_container_becomes_ready_only_if_it_is_still_running(
     tmp_path: Path, state: dict[str, Any], reported: list[str]
 ) -> None:
     """This process stands in for the shim and the runner, which have not noticed the exit yet."""
-    command, docker, folder = an_order(image="nginx"), FakeDocker(), InstanceDirectory(tmp_path)
+    command, docker, directory = an_order(image="nginx"), FakeDocker(), InstanceDirectory(tmp_path)
     docker.containers[command.instance] = state
     identity = {"pid": os.getpid(), "start_time": start_time(os.getpid())}
     replace_json(tmp_path / "shim.json", {**identity, "boot_id": boot_id()})
     replace_json(tmp_path / "job.json", {**identity, "at": 0.0, "started": 0.0})
-    replace_json(folder.container, {"started": 0.0})
+    replace_json(directory.container, {"started": 0.0})
     states: list[str] = []
 
     async def report(facts: Instance) -> None:
@@ -171,7 +171,7 @@ async def test_a_container_becomes_ready_only_if_it_is_still_running(
         ProbeTarget(tmp_path, {}, "127.0.0.1", 0),
     )
     images = ImageManager(f"unix:{tmp_path}/s")
-    instance = JobInstance(command, folder, facts, target, report, socket=tmp_path / "job", engine=images)
+    instance = JobInstance(command, directory, facts, target, report, socket=tmp_path / "job", engine=images)
     with served(docker, tmp_path / "s"):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(instance.run)

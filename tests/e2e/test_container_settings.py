@@ -63,19 +63,19 @@ async def test_a_volume_survives_restarts_and_is_deleted_with_its_job(world: Wor
 
 async def test_a_host_directory_is_mounted_only_if_the_agent_shares_it(world: World, site: Site, tmp_path: Path):
     shared, secret = tmp_path / "shared", tmp_path / "secret"
-    for folder in (shared, secret):
-        folder.mkdir()
-        (folder / "file").write_text(folder.name)
+    for directory in (shared, secret):
+        directory.mkdir()
+        (directory / "file").write_text(directory.name)
     (shared / "way-out").symlink_to(secret)
     await world.agent(engine=f"unix:{site.socket}", shares=[str(shared)])
 
-    def job(folder: Path) -> StartJob:
-        return a_job(world, site, "busybox cat /mnt/file", container={"volumes": {"/mnt": str(folder)}})
+    def job(directory: Path) -> StartJob:
+        return a_job(world, site, "busybox cat /mnt/file", container={"volumes": {"/mnt": str(directory)}})
 
     assert await output(world, job(shared)) == "shared"
-    for folder in (secret, shared / "way-out"):
-        response = await world.send(job(folder))
-        message = f"container.volumes: this node does not share {folder}; start its agent with --share {folder}"
+    for directory in (secret, shared / "way-out"):
+        response = await world.send(job(directory))
+        message = f"container.volumes: this node does not share {directory}; start its agent with --share {directory}"
         assert response == Rejected(message, NOT_SHARED)
 
 
@@ -154,7 +154,7 @@ async def test_a_registry_login_pulls_a_private_image_and_is_never_stored(world:
     await start(world, with_login)
     ended = await world.state(with_login, "exited")
     assert ended.code == 0
-    files = [path for path in (world.folder / "node-a").rglob("*") if path.is_file()]
+    files = [path for path in (world.directory / "node-a").rglob("*") if path.is_file()]
     assert [path for path in files if PASSWORD.encode() in path.read_bytes()] == []
 
 

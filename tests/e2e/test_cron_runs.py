@@ -39,7 +39,7 @@ class Stage:
 
     def __init__(self, fleet: Fleet, now: str) -> None:
         self.fleet = fleet
-        self.clock = WallClock(fleet.folder)
+        self.clock = WallClock(fleet.directory)
         self.clock.set(now)
         fleet.environment |= self.clock.environment
         self.server = fleet.server()
@@ -50,7 +50,7 @@ class Stage:
         jobs = [
             {
                 "jobName": name,
-                "command": ["sh", "-c", f"echo $RM_RUN_TIME >> {self.fleet.folder}/{name}; {then}"],
+                "command": ["sh", "-c", f"echo $RM_RUN_TIME >> {self.fleet.directory}/{name}; {then}"],
                 "schedule": schedule,
                 "requirements": requirements,
             }
@@ -63,7 +63,7 @@ class Stage:
 
     def run_times(self, job: str) -> list[str]:
         """Return the scheduled times of the runs so far, in order."""
-        file = self.fleet.folder / job
+        file = self.fleet.directory / job
         return file.read_text().split() if file.exists() else []
 
     def until(self, job: str, last: str) -> list[str]:
@@ -73,7 +73,7 @@ class Stage:
 
     def settled(self, job: str) -> Any:
         """Wait until no run is in progress, and return the job's `status.schedule`."""
-        session = Session(Flags(server=f"unix:{self.fleet.folder}/rmctl.sock"))
+        session = Session(Flags(server=f"unix:{self.fleet.directory}/rmctl.sock"))
         path = paths.item(Target(session.kind("job"), f"shop.primary.{job}"), session.project)
         with closing(session.client):
             return until(lambda: session.client.get(path)["status"]["schedule"], lambda clock: not clock.get("run"))
@@ -126,7 +126,7 @@ def test_a_failed_run_raises_an_alert_that_the_next_success_resolves(fleet: Flee
     fleet.rmctl("secret", "set", "chat", "hook", stdin=url)
     assert fleet.rmctl("apply", "-f", "-", stdin=ALERT).code == 0
     assert next_message() == [], "the test message"
-    stage.apply(f"test -e {fleet.folder}/mended", dump={"cron": "0 3 * * *"})
+    stage.apply(f"test -e {fleet.directory}/mended", dump={"cron": "0 3 * * *"})
     stage.clock.set("2026-12-24T03:00:00Z")
     stage.until("dump", "2026-12-24T03:00:00Z")
     (run,) = stage.settled("dump")["runs"]
@@ -136,7 +136,7 @@ def test_a_failed_run_raises_an_alert_that_the_next_success_resolves(fleet: Flee
     assert [line.split()[1:3] for line in rows.splitlines()] == [["True", "Scheduled"], ["False", "RunFailed"]]
     stage.clock.set("2026-12-24T04:00:00Z")
     assert next_message() == [("problem", "job/shop/primary/dump")]
-    (fleet.folder / "mended").touch()
+    (fleet.directory / "mended").touch()
     stage.clock.set("2026-12-25T03:00:00Z")
     stage.until("dump", "2026-12-25T03:00:00Z")
     assert stage.settled("dump")["lastSuccessTime"] == "2026-12-25T03:00:00Z"
@@ -147,7 +147,7 @@ def test_a_failed_run_raises_an_alert_that_the_next_success_resolves(fleet: Flee
 
 def test_the_agent_and_then_the_shim_die_at_the_due_time(fleet: Fleet) -> None:
     """The run starts once. It is retried only after its process has died along with the shim."""
-    stage, due, pids = Stage(fleet, "2026-12-23T12:00:00Z"), "2026-12-24T03:00:00Z", fleet.folder / "pid"
+    stage, due, pids = Stage(fleet, "2026-12-23T12:00:00Z"), "2026-12-24T03:00:00Z", fleet.directory / "pid"
     stage.apply(f"test -e {pids} && exit; echo $$ >{pids}; exec sleep 1000", dump={"cron": "0 3 * * *"})
     agent = fleet.agents["node-a"].popen
     agent.send_signal(signal.SIGSTOP)

@@ -72,30 +72,30 @@ def reconcile(ctx, resource):
 def fleet() -> Iterator[Fleet]:
     """Two projects with separate definition directories, and a server configuration that lists both."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
-        folder = Path(name)
+        directory = Path(name)
         for project in ("site", "shop"):
-            (folder / project / ".rm" / "resource-managers").mkdir(parents=True)
-        projects = f'default = "{folder / "site"}"\nshop = "{folder / "shop"}"\n'
-        (folder / "server.toml").write_text(f"[definitions]\nloadSeconds = 120\n[definitions.projects]\n{projects}")
-        instance = Fleet(folder)
-        instance.environment["XDG_CONFIG_HOME"] = str(folder / "config")
+            (directory / project / ".rm" / "resource-managers").mkdir(parents=True)
+        projects = f'default = "{directory / "site"}"\nshop = "{directory / "shop"}"\n'
+        (directory / "server.toml").write_text(f"[definitions]\nloadSeconds = 120\n[definitions.projects]\n{projects}")
+        instance = Fleet(directory)
+        instance.environment["XDG_CONFIG_HOME"] = str(directory / "config")
         yield instance
         instance.end()
 
 
 def put(fleet: Fleet, project: str, text: str = NOTE, name: str = "note") -> Path:
-    path = fleet.folder / project / ".rm" / "resource-managers" / f"{name}.resource_manager.py"
+    path = fleet.directory / project / ".rm" / "resource-managers" / f"{name}.resource_manager.py"
     path.write_text(text)
     return path
 
 
 def a_note(fleet: Fleet, **spec: Any) -> str:
-    spec = {"path": str(fleet.folder / "out.txt"), **spec}
+    spec = {"path": str(fleet.directory / "out.txt"), **spec}
     return json.dumps({"apiVersion": "rmctl/v1", "kind": "note", "metadata": {"name": "hi"}, "spec": spec})
 
 
 def serve(fleet: Fleet) -> None:
-    assert "ready" in fleet.server("--config", str(fleet.folder / "server.toml")).line
+    assert "ready" in fleet.server("--config", str(fleet.directory / "server.toml")).line
 
 
 @pytest.mark.req("T47", "T48", "T54")
@@ -105,7 +105,7 @@ def test_a_custom_resource_is_created_patched_and_deleted(fleet: Fleet) -> None:
     serve(fleet)
     created = fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=a_note(fleet, text="one"))
     assert (created.code, created.out.splitlines()[0]) == (0, "note/hi created")
-    out = fleet.folder / "out.txt"
+    out = fleet.directory / "out.txt"
     assert out.read_text() == "one"
     assert fleet.rmctl("apply", "-f", "-", stdin=a_note(fleet, text="one")).out == "note/hi unchanged\n"
     shown = json.loads(fleet.rmctl("get", "note", "hi", "-o", "json").out)
@@ -137,14 +137,14 @@ def reconcile(ctx, resource):
 def test_a_starting_server_does_not_void_its_own_claims(fleet: Fleet) -> None:
     """Voiding a claim during its reconcile would allow a second, concurrent reconcile of the same key."""
     put(fleet, "site", BUSY, "busy")
-    settings = fleet.folder / "server.toml"
+    settings = fleet.directory / "server.toml"
     settings.write_text(f'logLevel = "debug"\n{settings.read_text()}')
     serve(fleet)
     manifest = "apiVersion: rmctl/v1\nkind: busy\nmetadata: {name: NAME}\nspec: {}\n---\n"
     applied = fleet.rmctl("apply", "-f", "-", stdin="".join(manifest.replace("NAME", name) for name in "abcd"))
     assert applied.code == 0, applied.err
     fleet.end()
-    log = fleet.folder / "server.log"
+    log = fleet.directory / "server.log"
     log.unlink()
     serve(fleet)
     while log.read_text().count('"kind": "busy"') < 8:
@@ -161,7 +161,7 @@ def test_a_definition_can_apply_a_resource_of_another_kind(fleet: Fleet) -> None
     applied = fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=owner)
     assert applied.code == 0, applied.err
     assert fleet.rmctl("wait", "note/hi", "--for=Ready", "--timeout", "300s").code == 0
-    assert (fleet.folder / "out.txt").read_text() == "one"
+    assert (fleet.directory / "out.txt").read_text() == "one"
 
 
 def test_explain_shows_the_fields_defined_in_the_current_project(fleet: Fleet) -> None:
@@ -183,7 +183,7 @@ def test_explain_shows_the_fields_defined_in_the_current_project(fleet: Fleet) -
 def test_an_invalid_spec_is_rejected_with_its_line_and_column(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)
-    bad = fleet.folder / "bad.yaml"
+    bad = fleet.directory / "bad.yaml"
     bad.write_text("apiVersion: rmctl/v1\nkind: note\nmetadata: {name: hi}\nspec:\n  path: 3\n  txt: x\n")
     rejected = fleet.rmctl("apply", "-f", str(bad))
     assert rejected.code == 2
@@ -222,7 +222,7 @@ def test_definitions_with_the_same_name_are_isolated_by_project(fleet: Fleet) ->
     put(fleet, "shop", NOTE.replace("len(text)", "-1").replace("path: str", "path: str\n    price: int"))
     serve(fleet)
     first = a_note(fleet, text="one")
-    second = a_note(fleet, text="two", price=3, path=str(fleet.folder / "other.txt"))
+    second = a_note(fleet, text="two", price=3, path=str(fleet.directory / "other.txt"))
     assert fleet.rmctl("apply", "-f", "-", "-p", "shop", stdin=first).code == 2
     assert fleet.rmctl("apply", "-f", "-", stdin=second).code == 2
     assert fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=first).code == 0

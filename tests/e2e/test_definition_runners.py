@@ -43,12 +43,12 @@ def test_a_runner_has_its_own_process_group_and_a_restricted_environment(
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "sentinel-secret")
     monkeypatch.setenv("GREETING", "hello")
-    body = """Path(resource.spec.folder, "seen").write_text(
+    body = """Path(resource.spec.directory, "seen").write_text(
         f"{os.getpgid(0) == os.getpid()} {os.environ.get('GREETING')} {sorted(os.environ)} {sys.flags.safe_path}"
     )"""
     with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=60, pass_on=("GREETING",))) as house:
         house.put("gadget", body)
-        house.create("gadget", "g", {"folder": str(tmp_path)})
+        house.create("gadget", "g", {"directory": str(tmp_path)})
         house.run()
     seen = (tmp_path / "seen").read_text()
     assert seen.startswith("True hello ")
@@ -64,14 +64,14 @@ def test_the_runner_never_receives_the_claim_token(tmp_path: Path) -> None:
     while frame:
         found.append(repr(frame.f_locals))
         frame = frame.f_back
-    Path(resource.spec.folder, "seen").write_text("".join(found))
+    Path(resource.spec.directory, "seen").write_text("".join(found))
     """
     with a_host_harness(tmp_path) as house:
         tokens: list[str] = []
         issue = house.environment.token
         house.environment.token = lambda: tokens.append(issue()) or tokens[-1]  # type: ignore[func-returns-value,method-assign]
         house.put("gadget", body)
-        house.create("gadget", "g", {"folder": str(tmp_path)})
+        house.create("gadget", "g", {"directory": str(tmp_path)})
         house.run()
     seen = (tmp_path / "seen").read_text()
     assert tokens
@@ -92,7 +92,7 @@ async def reconcile(ctx, resource):
     try:
         await asyncio.sleep(3600)
     finally:
-        Path(resource.spec.folder, "cleaned").write_text("yes")
+        Path(resource.spec.directory, "cleaned").write_text("yes")
 """,
     ],
     ids=["plain", "async"],
@@ -102,12 +102,12 @@ def test_a_reconcile_that_times_out_runs_its_cleanup(house: HostHarness, tmp_pat
     try:
         time.sleep(3600)
     finally:
-        Path(resource.spec.folder, "cleaned").write_text("yes")
+        Path(resource.spec.directory, "cleaned").write_text("yes")
     """
     path = house.put("slow", body, deadline=1)
     if head:
         path.write_text(HEAD + head)
-    ref = house.create("slow", "s", {"folder": str(tmp_path)})
+    ref = house.create("slow", "s", {"directory": str(tmp_path)})
     house.run()
     assert (tmp_path / "cleaned").read_text() == "yes"
     line = next(number for number, text in enumerate(path.read_text().splitlines(), 1) if "sleep(3600)" in text)
@@ -121,7 +121,7 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house
     body = """
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     child = subprocess.Popen(["sleep", "3600"], preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
-    Path(resource.spec.folder, "pids").write_text(f"{os.getpid()} {child.pid}")
+    Path(resource.spec.directory, "pids").write_text(f"{os.getpid()} {child.pid}")
     while True:
         try:
             time.sleep(3600)
@@ -129,7 +129,7 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house
             pass
     """
     house.put("deaf", body, deadline=1)
-    ref = house.create("deaf", "d", {"folder": str(tmp_path)})
+    ref = house.create("deaf", "d", {"directory": str(tmp_path)})
     house.run()
     started = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
     until(lambda: all(map(has_exited, started)))
@@ -189,17 +189,17 @@ def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: HostH
     body = """
     for _ in range(5):
         if os.fork() == 0:
-            with open(Path(resource.spec.folder, "children"), "a") as file:
+            with open(Path(resource.spec.directory, "children"), "a") as file:
                 file.write(f"{os.getpid()}\\n")
             if _ % 2:
                 time.sleep(3600)
             return ready(ctx, resource)
-    while len(Path(resource.spec.folder, "children").read_text().split()) < 5:
+    while len(Path(resource.spec.directory, "children").read_text().split()) < 5:
         time.sleep(0.01)
     """
     (tmp_path / "children").write_text("")
     house.put("forks", body)
-    ref = house.create("forks", "f", {"folder": str(tmp_path)})
+    ref = house.create("forks", "f", {"directory": str(tmp_path)})
     house.run()
     assert house.ready(ref) == "True/Fine"
     runner = house.pid(ref)
@@ -314,12 +314,12 @@ def test_a_load_failure_is_cached_until_the_file_changes(house: HostHarness, mon
 @pytest.mark.req("T49", "T27")
 def test_stuck_reconciles_do_not_starve_other_kinds(house: HostHarness, tmp_path: Path) -> None:
     """One kind has more stuck resources than there are workers, yet the other kind does not wait for a deadline."""
-    house.put("deaf", "Path(resource.spec.folder, str(os.getpid())).touch(); time.sleep(3600)")
+    house.put("deaf", "Path(resource.spec.directory, str(os.getpid())).touch(); time.sleep(3600)")
     house.put("good")
     markers = tmp_path / "began"
     markers.mkdir()
     for number in range(6):
-        house.create("deaf", f"d{number}", {"folder": str(markers)})
+        house.create("deaf", f"d{number}", {"directory": str(markers)})
     house.host.reconciler.start()
     until(lambda: len(list(markers.iterdir())) >= 3)
     good = house.create("good", "g")
@@ -361,8 +361,8 @@ def test_a_runner_notices_that_its_server_is_gone(house: HostHarness, tmp_path: 
 
 @pytest.mark.req("T23")
 def test_shutdown_releases_the_claim_without_counting_an_error(house: HostHarness, tmp_path: Path) -> None:
-    house.put("slow", "Path(resource.spec.folder, 'begun').touch(); time.sleep(3600)")
-    ref = house.create("slow", "s", {"folder": str(tmp_path)})
+    house.put("slow", "Path(resource.spec.directory, 'begun').touch(); time.sleep(3600)")
+    ref = house.create("slow", "s", {"directory": str(tmp_path)})
     house.host.reconciler.start()
     until((tmp_path / "begun").exists)
     house.host.reconciler.stop(timeout=120)
@@ -440,17 +440,17 @@ def test_an_effect_whose_runner_dies_before_its_receipt_is_observed_by_the_next_
     house: HostHarness, tmp_path: Path
 ) -> None:
     body = """
-    done = Path(resource.spec.folder, "done")
+    done = Path(resource.spec.directory, "done")
     def apply():
         done.write_text(done.read_text() + "x" if done.exists() else "x")
-        if not Path(resource.spec.folder, "spared").exists():
+        if not Path(resource.spec.directory, "spared").exists():
             os._exit(9)
         return "ref"
     seen = lambda: "found" if done.exists() else None
     ctx.effects.ensure(key="k", kind="make", request={}, observe=seen, apply=apply)
     """
     house.put("frail", body)
-    ref = house.create("frail", "f", {"folder": str(tmp_path)})
+    ref = house.create("frail", "f", {"directory": str(tmp_path)})
     house.run()
     assert house.effects(ref) == [("k", "pending", 1)]
     (tmp_path / "spared").touch()

@@ -69,22 +69,22 @@ def spill(run, given):
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
-        folder = Path(name)
-        instance = Fleet(folder)
-        instance.cwd = folder
+        directory = Path(name)
+        instance = Fleet(directory)
+        instance.cwd = directory
         instance.environment |= {
             "PYTHONPATH": str(ROOT),
-            "XDG_CONFIG_HOME": str(folder / "config"),
+            "XDG_CONFIG_HOME": str(directory / "config"),
             "FORGE_TOKEN": SENTINEL,
             "PIN": "ef",
         }
         for kind, text in (
             ("resource-managers/leak.resource_manager.py", DEFINITION), ("workflows/spill.workflow.py", WORKFLOW),
         ):  # fmt: skip
-            path = folder / ".rm" / kind
+            path = directory / ".rm" / kind
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
-        (folder / "server.toml").write_text(
+        (directory / "server.toml").write_text(
             '[definitions]\nloadSeconds = 120\npassEnvironment = ["FORGE_TOKEN", "PIN"]\n'
         )
         yield instance
@@ -99,7 +99,7 @@ def put(fleet: Fleet, kind: str, name: str, spec: object) -> tuple[int, str]:
 
 @pytest.mark.req("S19", "T57")
 def test_a_provider_credential_is_never_shown_or_stored(fleet: Fleet, tmp_path: Path) -> None:
-    server = fleet.server("--config", str(fleet.folder / "server.toml"))
+    server = fleet.server("--config", str(fleet.directory / "server.toml"))
     assert "ready" in server.line
     assert fleet.rmctl("secret", "set", "hooks", "key", stdin=HOOK).code == 0
     wakes = [{"kind": "leak", "key": "settle"}]
@@ -133,7 +133,7 @@ def test_a_provider_credential_is_never_shown_or_stored(fleet: Fleet, tmp_path: 
             assert file is not None
             content = file.read()
             assert not [secret for secret in (SENTINEL, HOOK, PASSWORD) if secret.encode() in content], member.name
-    files = [path for path in fleet.folder.rglob("*") if path.is_file()]
+    files = [path for path in fleet.directory.rglob("*") if path.is_file()]
     assert {"state.db", "state.db-wal"} <= {path.name for path in files}
     assert [path for path in files if SENTINEL.encode() in path.read_bytes()] == []
     assert [path.name for path in files if HOOK.encode() in path.read_bytes()] == ["hooks.json"]

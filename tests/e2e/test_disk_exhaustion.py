@@ -27,12 +27,12 @@ def test_a_server_on_a_full_disk_rejects_writes_serves_reads_and_recovers() -> N
     if not may_mount():
         print("cannot mount a file system here: tests/unit/store/test_full_disk.py limits pages instead")
         return
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder:
-        command = [*UNSHARE, sys.executable, "-m", "tests.support.full_disk", folder]
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory:
+        command = [*UNSHARE, sys.executable, "-m", "tests.support.full_disk", directory]
         result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     full = "rmctl: error: (InsufficientStorage) disk full: nothing can be written until space is freed\n"
-    file = Path(folder) / "data" / "state.db"
+    file = Path(directory) / "data" / "state.db"
     assert json.loads(result.stdout) == {
         "before": 0,
         "while it is full": [5, full],

@@ -99,7 +99,7 @@ def test_two_jobs_share_one_instance_that_is_terminated_when_idle(cloud):
     assert [event["type"] for event in events].count("NodeTerminated") == 1
     assert [machine.ended for machine in site.world.listed("eu-central-1")] == [True]
     token = re.findall("RM_JOIN_TOKEN=(.*)", user_data)[0]
-    assert token.encode() not in (fleet.folder / "state.db").read_bytes()
+    assert token.encode() not in (fleet.directory / "state.db").read_bytes()
 
 
 def test_a_deleted_node_is_terminated_once_its_job_has_moved_to_another_machine(cloud):
@@ -126,16 +126,16 @@ def test_a_restored_server_adopts_its_instances_before_launching_more(cloud):
     fleet, site = cloud
     pool, bundle = FLEET.replace("idleSeconds: 2", "idleSeconds: 600").split("---\n")
     assert fleet.rmctl("apply", "-f", "-", stdin=pool).code == 0
-    backup = str(fleet.folder / "backup.db")
+    backup = str(fleet.directory / "backup.db")
     assert fleet.rmctl("backup", backup).code == 0
     assert fleet.rmctl("apply", "-f", "-", stdin=bundle).code == 0
     node = boot(fleet, until(lambda: launches(site))[0])
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
     assert fleet.rmctl("server", "stop").code == 0
-    until(lambda: not (fleet.folder / "rmctl.sock").exists())
+    until(lambda: not (fleet.directory / "rmctl.sock").exists())
     until(lambda: fleet.rmctl("restore", backup, "--replace").code == 0)
 
-    fleet.server("--config", str(fleet.folder / "server.toml"))
+    fleet.server("--config", str(fleet.directory / "server.toml"))
     (adopted,) = get(fleet, "nodes")["items"]
     assert adopted["metadata"]["name"] == node
     assert fleet.rmctl("wait", f"node/{node}", "--timeout", "40s").code == 0, fleet.rmctl(
@@ -204,8 +204,8 @@ def test_a_gpu_job_is_rescheduled_if_its_instance_boots_without_a_gpu(cloud):
     assert [(backoff["zone"], backoff["reason"]) for backoff in backoffs] == [
         ("eu-central-1a", f"{without_gpu} came with 0 of the 1 gpus that the pool describes")
     ]
-    (fleet.folder / "gpus.json").write_text('[{"id": "GPU-7", "class": "gpu", "attributes": {"gpuModel": "T4"}}]')
-    node = boot(fleet, second, "--devices", str(fleet.folder / "gpus.json"))
+    (fleet.directory / "gpus.json").write_text('[{"id": "GPU-7", "class": "gpu", "attributes": {"gpuModel": "T4"}}]')
+    node = boot(fleet, second, "--devices", str(fleet.directory / "gpus.json"))
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
     status = get(fleet, "job/web/primary/app")["status"]
     assert (status["node"], status["devices"]) == (node, ["GPU-7"])

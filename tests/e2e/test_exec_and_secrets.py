@@ -198,8 +198,8 @@ def test_a_secret_is_stored_only_in_its_own_file(vault: Vault, tmp_path: Path) -
             file = archive.extractfile(member)
             assert file is not None
             assert needle not in file.read(), member.name
-    secret_file = vault.fleet.folder / "secrets" / "default" / "api.json"
-    matches = [path for path in vault.fleet.folder.rglob("*") if path.is_file() and needle in path.read_bytes()]
+    secret_file = vault.fleet.directory / "secrets" / "default" / "api.json"
+    matches = [path for path in vault.fleet.directory.rglob("*") if path.is_file() and needle in path.read_bytes()]
     assert matches == [secret_file]
     assert {secret_file.stat().st_mode & 0o777, secret_file.parent.stat().st_mode & 0o777} == {0o600, 0o700}
 
@@ -219,7 +219,7 @@ def test_a_secret_can_be_listed_and_deleted_and_never_read(vault: Vault) -> None
     assert [secret["digest"] for secret in before] == [secret["digest"] for secret in after]
     assert vault.rmctl("secret", "delete", "gone").out == "secret/gone deleted\n"
     assert vault.rmctl("secret", "delete", "gone").code == 3
-    assert not (vault.fleet.folder / "secrets" / "default" / "gone.json").exists()
+    assert not (vault.fleet.directory / "secrets" / "default" / "gone.json").exists()
 
 
 @pytest.mark.req("B78")

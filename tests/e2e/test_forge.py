@@ -241,15 +241,15 @@ def test_only_the_latest_review_of_each_user_with_write_access_counts(
 @pytest.fixture
 def fleet(serving: ForgeServer) -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
-        folder = Path(name)
-        (folder / "server.toml").write_text(
+        directory = Path(name)
+        (directory / "server.toml").write_text(
             '[definitions]\nloadSeconds = 120\npassEnvironment = ["GITHUB_TOKEN", "GITHUB_API_URL"]\n'
         )
-        instance = Fleet(folder)
-        instance.cwd = folder
+        instance = Fleet(directory)
+        instance.cwd = directory
         instance.environment |= {
             "PYTHONPATH": str(ROOT),
-            "XDG_CONFIG_HOME": str(folder / "config"),
+            "XDG_CONFIG_HOME": str(directory / "config"),
             "GITHUB_API_URL": serving.url,
             "GITHUB_TOKEN": "sentinel-credential",
         }
@@ -263,7 +263,7 @@ def test_a_pull_request_goes_from_red_checks_to_merged(serving: ForgeServer, fle
     """The merge response is lost in transit, and the credential is never stored."""
     serving.pull.checks, serving.pull.mends = {"build": "success", "test": "failure"}, ("test",)
     serving.forge.faults["merge"] = ["lost"]
-    fleet.server("--config", str(fleet.folder / "server.toml"))
+    fleet.server("--config", str(fleet.directory / "server.toml"))
     spec = {"repository": SITE, "number": 12, "expectedHeadSha": HEAD, "pollSeconds": 1}
     document = {"apiVersion": "rmctl/v1", "kind": "pull-request", "metadata": {"key": "acme/site#12"}, "spec": spec}
     applied = fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=json.dumps(document))
@@ -279,7 +279,7 @@ def test_a_pull_request_goes_from_red_checks_to_merged(serving: ForgeServer, fle
     assert f"repair:{SITE}:12:{HEAD[:12]}:1" in described.out
     assert re.findall(r"[0-9a-f-]{36}", described.out) == []
     assert HEAD in fleet.rmctl("describe", "pull-request", "acme/site#12", "-o", "json").out
-    for path in (*fleet.folder.glob("*.db*"), *fleet.folder.glob("*.log")):
+    for path in (*fleet.directory.glob("*.db*"), *fleet.directory.glob("*.log")):
         assert b"sentinel-credential" not in path.read_bytes()
     events = fleet.rmctl("events", "-o", "json").out + fleet.rmctl("get", "effects", "-o", "json").out
     assert "sentinel-credential" not in events
@@ -300,11 +300,11 @@ def read(ctx, given):
 
 def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving: ForgeServer, fleet: Fleet) -> None:
     """Uses a real server, runners, workflow process and git."""
-    site = Site(fleet.folder / "git")
-    workflows = fleet.folder / ".rm" / "workflows"
+    site = Site(fleet.directory / "git")
+    workflows = fleet.directory / ".rm" / "workflows"
     workflows.mkdir(parents=True)
     (workflows / "read-it.workflow.py").write_text(REVIEW)
-    fleet.server("--config", str(fleet.folder / "server.toml"))
+    fleet.server("--config", str(fleet.directory / "server.toml"))
 
     def applied(text: str) -> CliResult:
         serving.pull.head = site.push(12, text)
@@ -324,7 +324,7 @@ def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving
     )
     assert removed.code == 0, removed.err
     assert site.worktrees == []
-    for path in (*fleet.folder.glob("*.db*"), *fleet.folder.glob("*.log"), site.clone / ".git" / "config"):
+    for path in (*fleet.directory.glob("*.db*"), *fleet.directory.glob("*.log"), site.clone / ".git" / "config"):
         assert b"sentinel-credential" not in path.read_bytes()
 
 

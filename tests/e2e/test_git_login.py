@@ -42,13 +42,13 @@ class AuthenticatingHandler(SimpleHTTPRequestHandler):
 class GitServer:
     """A git repository served on loopback. `site` is the URL that a login must be scoped to."""
 
-    def __init__(self, folder: Path) -> None:
-        self.repository = Site(folder)
+    def __init__(self, directory: Path) -> None:
+        self.repository = Site(directory)
         self.head = self.repository.push(12, "first")
         git(self.repository.origin, "update-server-info")
         self.heard: list[str | None] = []
         handler = type("Heard", (AuthenticatingHandler,), {"heard": self.heard})
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), partial(handler, directory=str(folder)))
+        self._server = ThreadingHTTPServer(("127.0.0.1", 0), partial(handler, directory=str(directory)))
         self.site = f"http://127.0.0.1:{self._server.server_port}"
         git(self.repository.clone, "remote", "set-url", "origin", f"{self.site}/origin.git")
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)

@@ -46,8 +46,8 @@ class GpuFleet:
 
 @pytest.fixture(scope="module")
 def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuFleet]:
-    folder = tmp_path_factory.mktemp("nvml")
-    machine = Machine(folder, build(folder))
+    directory = tmp_path_factory.mktemp("nvml")
+    machine = Machine(directory, build(directory))
     machine.has(*GPUS, *LINKED)
     with a_fleet() as fleet:
         fleet.server()

@@ -49,14 +49,14 @@ def devices_json(*unhealthy: int) -> str:
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as instance:
         instance.server()
-        (instance.folder / "devices.json").write_text(devices_json())
-        instance.agent("box", "--capacity", "4", "--devices", str(instance.folder / "devices.json"))
+        (instance.directory / "devices.json").write_text(devices_json())
+        instance.agent("box", "--capacity", "4", "--devices", str(instance.directory / "devices.json"))
         assert instance.rmctl("wait", "node/box").code == 0
         yield instance
 
 
-def apply(fleet: Fleet, folder: Path, name: str, asks: str, *flags: str):
-    path = folder / f"{name}.yaml"
+def apply(fleet: Fleet, directory: Path, name: str, asks: str, *flags: str):
+    path = directory / f"{name}.yaml"
     path.write_text(JOB.format(name=name, asks=asks))
     return fleet.rmctl("apply", "-f", str(path), *flags)
 
@@ -83,7 +83,7 @@ def test_a_job_gets_the_linked_gpus_and_their_ids(fleet: Fleet, tmp_path: Path) 
 
 def test_an_unhealthy_gpu_is_skipped_once_it_is_reported(fleet: Fleet, tmp_path: Path) -> None:
     """Among the healthy GPUs, the job gets the one that keeps the NVLink pair free."""
-    (fleet.folder / "devices.json").write_text(devices_json(0))
+    (fleet.directory / "devices.json").write_text(devices_json(0))
     unhealthy = fleet.rmctl("wait", "node/box", "--for=jsonpath={.status.gpus[0].healthy}=false")
     assert unhealthy.code == 0, unhealthy.err
     assert fleet.rmctl("wait", "node/box").code == 0

@@ -80,7 +80,7 @@ def numbers(fleet: Fleet, name: str, instances: int) -> list[int]:
     uid = get(fleet, f"job/{name}/primary/count")["metadata"]["uid"]
 
     def read() -> list[str]:
-        logs = fleet.folder.glob(f"agents/*/instances/{uid}.*/log")
+        logs = fleet.directory.glob(f"agents/*/instances/{uid}.*/log")
         return [log.read_text() for log in sorted(logs, key=lambda log: int(log.parent.name.rpartition(".")[2]))]
 
     outputs = until(read, lambda texts: len(texts) == instances and texts[-1])
@@ -90,7 +90,7 @@ def numbers(fleet: Fleet, name: str, instances: int) -> list[int]:
 @pytest.mark.req("F316", "F317", "F318", "F319", "F408")
 @pytest.mark.parametrize("example", ["counter.py", "counter.pl", "demo"])
 def test_a_counter_that_moves_twice_has_no_gaps_or_duplicates(fleet: Fleet, example: str):
-    program, name = fleet.folder / example, example.replace(".", "-")
+    program, name = fleet.directory / example, example.replace(".", "-")
     program.write_text(PROGRAMS.get(example, ""))
     interpreter = "perl" if example.endswith(".pl") else sys.executable
     count(fleet, name, demo_command() if example == "demo" else [interpreter, str(program)])
@@ -107,7 +107,7 @@ def test_a_handover_resumes_after_a_kill_in_any_phase(phase: str, victim: str):
     """The server kills itself in `phase`, and the source or target agent is killed along with it."""
     with a_fleet() as fleet:
         agents = start(fleet)
-        program = fleet.folder / "counter.py"
+        program = fleet.directory / "counter.py"
         program.write_text(PROGRAMS["counter.py"])
         count(fleet, "counter", [sys.executable, str(program)])
         source = get(fleet, "job/counter/primary/count")["status"]["node"]

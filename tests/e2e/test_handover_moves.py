@@ -17,7 +17,7 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import socket_path
 from rmctl.controllers.providers.agent_commands import Handover, StartJob, StopJob
 from rmctl.resources.records.agent_report import Instance
@@ -143,8 +143,8 @@ class Moves:
 
     async def wait_until_recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
         """Wait until the agent has persisted this value."""
-        folder = InstanceDirectory(self.world.folder / node / "instances" / job.instance)
-        while (folder.handover() or {}).get(field) != value:
+        directory = InstanceDirectory(self.world.directory / node / "instances" / job.instance)
+        while (directory.handover() or {}).get(field) != value:
             await anyio.lowlevel.checkpoint()
 
     async def restart(self, node: str) -> None:
@@ -152,7 +152,7 @@ class Moves:
         self.agents[node] = await self.world.agent(node)
 
     def pid(self, job: StartJob, node: str) -> int:
-        process = InstanceDirectory(self.world.folder / node / "instances" / job.instance).job()
+        process = InstanceDirectory(self.world.directory / node / "instances" / job.instance).job()
         assert process is not None
         return process.pid
 
@@ -199,7 +199,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 async def a_counter(world: World) -> Moves:
     agents = {node: await world.agent(node) for node in ("node-a", "node-b")}
-    sink = world.folder / "numbers"
+    sink = world.directory / "numbers"
     job = world.job(command=[sys.executable, "-c", COUNTER, str(sink)], env={"PYTHONPATH": str(ROOT)})
     assert isinstance(await world.send(job), Applied)
     moves = Moves(world, job, sink)
@@ -284,9 +284,9 @@ async def test_a_stop_does_not_wait_for_a_pending_pause(world: World):
 
 async def test_job_sockets_work_with_a_long_data_directory_path(world: World):
     """Socket paths have a length limit, so the sockets are created outside the data directory."""
-    data = world.folder / ("deep" * 30)
+    data = world.directory / ("deep" * 30)
     await world.agent(data=str(data))
-    sink = world.folder / "numbers"
+    sink = world.directory / "numbers"
     job = world.job(command=[sys.executable, "-c", COUNTER, str(sink)], env={"PYTHONPATH": str(ROOT)})
     try:
         assert isinstance(await world.send(job), Applied)
@@ -303,7 +303,7 @@ async def test_job_sockets_work_with_a_long_data_directory_path(world: World):
 async def test_pause_and_apply_are_rejected_for_an_instance_that_is_not_running(world: World):
     await world.agent()
     job = world.job(command=["true"])
-    moves = Moves(world, job, world.folder / "numbers")
+    moves = Moves(world, job, world.directory / "numbers")
     responses = [await moves.send(job, "node-a", message, move=1) for message in ("pause", "apply", "resume")]
     rejection = Rejected("this instance does not run on this node", "HANDOVER_NOT_RUNNING")
     assert responses[:2] == [rejection, rejection]

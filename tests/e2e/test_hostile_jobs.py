@@ -74,7 +74,7 @@ def test_a_symlink_cannot_escape_the_job_directory(fleet: Fleet) -> None:
     assert fleet.rmctl("wait", job).code == 0
     job = apply(fleet, "links", command=["cat", "passwd"], workingDir="out")
     waited = fleet.rmctl("wait", "bundle/links")
-    assert (waited.code, "is not a folder inside the job directory" in waited.err) == (8, True), waited.err
+    assert (waited.code, "is not a directory inside the job directory" in waited.err) == (8, True), waited.err
 
 
 @pytest.mark.req("B37", "B40", "B83")

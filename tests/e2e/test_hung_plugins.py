@@ -43,18 +43,18 @@ REASON = "sleeps: did not answer within 1s, and is not called for 1m"
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
         os.mkfifo(fifo_path(fleet))
-        (fleet.folder / "ours.py").write_text(PLUGIN.replace("DOOR", repr(str(fifo_path(fleet)))))
+        (fleet.directory / "ours.py").write_text(PLUGIN.replace("DOOR", repr(str(fifo_path(fleet)))))
         yield fleet
 
 
 def fifo_path(fleet: Fleet) -> Path:
-    return fleet.folder / "door"
+    return fleet.directory / "door"
 
 
 def start_server(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
     """Starts the server, and returns it with a pidfd for its plugin worker."""
-    config = fleet.folder / "server.toml"
-    config.write_text(f'[placement]\nplugins = ["{fleet.folder}/ours.py"]\n')
+    config = fleet.directory / "server.toml"
+    config.write_text(f'[placement]\nplugins = ["{fleet.directory}/ours.py"]\n')
     server = fleet.server("--config", str(config)).popen
     children = [
         child
@@ -118,9 +118,9 @@ def test_a_server_that_is_killed_leaves_no_child(fleet: Fleet) -> None:
 
 
 def test_a_plugin_that_fails_to_load_is_named_and_prevents_startup(fleet: Fleet) -> None:
-    path = fleet.folder / "ours.py"
+    path = fleet.directory / "ours.py"
     path.write_text("raise SystemExit(3)")
-    config = fleet.folder / "server.toml"
+    config = fleet.directory / "server.toml"
     config.write_text(f'[placement]\nplugins = ["{path}"]\n')
     result = fleet.rmctl("server", "--config", str(config))
     expected = f'rmctl: error: settings.placement.plugins[0]: "{path}": SystemExit: 3\n'

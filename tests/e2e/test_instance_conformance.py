@@ -75,11 +75,11 @@ class Provider(NamedTuple):
         sent = json.loads(launched.request.user_data)
         encoded = sent["UserData"] if self.kind == "aws" else sent["metadata"]["user_data"]
         name = launched.tags[NODE_TAG]
-        instance = Instance(self.fleet.folder / name)
+        instance = Instance(self.fleet.directory / name)
         assert instance.boot(base64.b64decode(encoded).decode())[0] == 0
         own_flags, environment = instance.agent()
         self.fleet.environment |= {"RM_AGENTS": environment["RM_AGENTS"], ENDPOINT_VARIABLE: self.metadata.url}
-        devices = self.fleet.folder / "devices.json"
+        devices = self.fleet.directory / "devices.json"
         devices.write_text(json.dumps([GPU]))
         hardware = ("--capacity", "2", "--no-gpus", "--devices", str(devices))
         self.fleet.joined(name, environment["RM_JOIN_TOKEN"], *own_flags, *hardware, *flags)
@@ -122,7 +122,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
     instances = provider.launched(2)
     assert sorted(instance.request.zone for instance in instances) == ZONES[provider.kind]
 
-    engine = provider.fleet.folder / "docker.sock"
+    engine = provider.fleet.directory / "docker.sock"
     with fake_engine.served(fake_engine.FakeDocker(), engine):
         for instance in instances:
             planned = provider.node(instance, "booting")

@@ -76,7 +76,7 @@ def test_jobs_move_off_a_node_before_it_is_reclaimed(fleet: Fleet, service: Meta
     fleet.agent("a", "--capacity", "9", "--metadata", service.url)
     apply_bundle(fleet, big=5, j1=1, j2=1, j3=1, j4=1)
     fleet.agent("b", "--capacity", "4")
-    assert (fleet.folder / "agent.log").read_text().count("cannot read the metadata service") == 1
+    assert (fleet.directory / "agent.log").read_text().count("cannot read the metadata service") == 1
     service.interrupt(FAR_FUTURE)
     service.faults.clear()
     until(lambda: fleet.rmctl("get", "interruption/a").code == 0)
@@ -167,7 +167,7 @@ def test_a_notice_received_while_the_server_is_down_is_stored_after_restart(serv
         server.popen.kill()
         server.popen.wait()
         service.interrupt(FAR_FUTURE)
-        until(lambda: "announces an interruption" in (fleet.folder / "agent.log").read_text())
+        until(lambda: "announces an interruption" in (fleet.directory / "agent.log").read_text())
         fleet.server()
         until(lambda: fleet.rmctl("get", "interruption/a").code == 0)
         assert read(fleet, "interruption/a")["spec"]["source"] == "agent"

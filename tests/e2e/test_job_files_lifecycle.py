@@ -36,14 +36,14 @@ spec:
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as instance:
         instance.server()
-        (instance.folder / "show.sh").write_text(SHOW)
+        (instance.directory / "show.sh").write_text(SHOW)
         yield instance
 
 
 def write_manifest(fleet: Fleet, version: str, *, reloads: bool = True) -> str:
     """Write a manifest whose config file contains `version`, and return its path."""
     text = BUNDLE.replace("VERSION", version)
-    manifest = fleet.folder / "site.yaml"
+    manifest = fleet.directory / "site.yaml"
     manifest.write_text(text if reloads else text.replace("      reloadSignal: HUP\n", ""))
     return str(manifest)
 
@@ -61,9 +61,9 @@ def until_last(fleet: Fleet, line: str) -> None:
     until(lambda: fleet.rmctl("logs", "site/web").out.splitlines(), lambda lines: lines[-1:] == [line])
 
 
-def files_with(folder: Path, text: str) -> list[str]:
+def files_with(directory: Path, text: str) -> list[str]:
     """Return the names of the files that contain `text`. Symlinks are skipped because they point to in-memory files."""
-    files = (path for path in folder.rglob("*") if path.is_file() and not path.is_symlink())
+    files = (path for path in directory.rglob("*") if path.is_file() and not path.is_symlink())
     return [path.name for path in files if text.encode() in path.read_bytes()]
 
 
@@ -97,4 +97,4 @@ def test_job_files_are_reloaded_rolled_back_and_keep_secrets_off_disk(fleet: Fle
     described = fleet.rmctl("describe", "job/site/primary/web").out
     assert "secret site, key tls" in described
     assert "private-key" not in described
-    assert files_with(fleet.folder, "private-key") == ["site.json"]
+    assert files_with(fleet.directory, "private-key") == ["site.json"]

@@ -75,14 +75,14 @@ def kill(process: Process) -> None:
 def instance_pids(instance: str) -> list[int]:
     """Returns the local PIDs that carry the instance's marker, which excludes shims and their helpers."""
     pids = []
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdigit():
+    for directory in Path("/proc").iterdir():
+        if directory.name.isdigit():
             try:
-                environment = (folder / "environ").read_bytes().split(b"\0")
+                environment = (directory / "environ").read_bytes().split(b"\0")
             except OSError:
                 continue
             if f"RM_INSTANCE={instance}".encode() in environment:
-                pids.append(int(folder.name))
+                pids.append(int(directory.name))
     return pids
 
 
@@ -182,7 +182,7 @@ def test_a_completion_while_the_server_is_down_is_reported_with_its_real_time(st
     assert stage.fleet.rmctl("wait", "bundle/once", "--for=Ready", "--timeout=60s").code == 0
     job = stage.jobs()["once.primary.work"]
     kill(stage.server)
-    gate = stage.fleet.folder / "agents" / job["node"] / "jobs" / "once.primary.work" / "gate"
+    gate = stage.fleet.directory / "agents" / job["node"] / "jobs" / "once.primary.work" / "gate"
     gate.write_text("go\n")
     until(lambda: not is_alive(job["pid"]))
     stage.restart_server()

@@ -22,14 +22,14 @@ class Kubectl:
     """Runs the installed kubectl against a real server with one node."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self.folder = fleet.folder
+        self.directory = fleet.directory
         self.rmctl = fleet.rmctl
         fleet.server("--http", "https://127.0.0.1:0")
         fleet.agent("node-k", "--capacity", "4", "--address", "127.0.0.1")
         config = fleet.rmctl("config", "kubeconfig")
         assert config.code == 0, config.err
-        (self.folder / "kubeconfig").write_text(config.out)
-        self.environment = {**os.environ, "KUBECONFIG": str(self.folder / "kubeconfig"), "HOME": str(self.folder)}
+        (self.directory / "kubeconfig").write_text(config.out)
+        self.environment = {**os.environ, "KUBECONFIG": str(self.directory / "kubeconfig"), "HOME": str(self.directory)}
 
         version = json.loads(self.ok("version", "--client", "-o", "json"))["clientVersion"]
         self.minor = int(version["minor"].rstrip("+"))
@@ -168,7 +168,7 @@ def test_can_i_is_answered_from_the_roles(kubectl):
         result = kubectl("auth", "can-i", *args)
         return result.code, result.out.splitlines()[-1]
 
-    viewer = kubectl.folder / "viewer"
+    viewer = kubectl.directory / "viewer"
     viewer.write_text(kubectl.rmctl("config", "kubeconfig", "--name", "looks", "--role", "viewer").out)
     assert can_i("create", "bundles") == (0, "yes")
     assert can_i("create", "jobs.rmctl") == (1, "no - jobs do not support create")
@@ -185,7 +185,7 @@ def test_can_i_lists_a_roles_permissions(kubectl):
         lines = kubectl.ok("auth", "can-i", "--list", "--no-headers", *args).splitlines()
         return {line.split()[0]: line.rpartition("[")[2].rstrip("]") for line in lines}
 
-    viewer = kubectl.folder / "lists"
+    viewer = kubectl.directory / "lists"
     viewer.write_text(kubectl.rmctl("config", "kubeconfig", "--name", "lists", "--role", "viewer").out)
     admin_rows, viewer_rows = rows(), rows(f"--kubeconfig={viewer}")
     assert (admin_rows["bundles.rmctl"], viewer_rows["bundles.rmctl"]) == (
@@ -267,20 +267,21 @@ def test_a_bundles_jobs_cannot_be_orphaned(kubectl):
 
 def test_prune_and_force_replace(kubectl):
     names = ("kept", "pruned")
-    folder = kubectl.folder / "pruning"
-    folder.mkdir()
+    directory = kubectl.directory / "pruning"
+    directory.mkdir()
     for name in names:
-        (folder / f"{name}.json").write_text(json.dumps(a_bundle(name, app="pruning")))
-    kubectl.ok("apply", "-f", str(folder))
-    (folder / "pruned.json").unlink()
+        (directory / f"{name}.json").write_text(json.dumps(a_bundle(name, app="pruning")))
+    kubectl.ok("apply", "-f", str(directory))
+    (directory / "pruned.json").unlink()
     allowlist = "--prune-allowlist" if kubectl.minor >= 26 else "--prune-whitelist"
     allowed = ("--prune", "-l", "app=pruning", f"{allowlist}=rmctl/v1/bundle")
     assert (
-        kubectl.ok("apply", *allowed, "-f", str(folder)) == "bundle.rmctl/kept unchanged\nbundle.rmctl/pruned pruned\n"
+        kubectl.ok("apply", *allowed, "-f", str(directory))
+        == "bundle.rmctl/kept unchanged\nbundle.rmctl/pruned pruned\n"
     )
     uid = ("get", "bundle", "kept", "-o", "jsonpath={.metadata.uid}")
     before = kubectl.ok(*uid)
-    kubectl.ok("replace", "--force", "-f", str(folder / "kept.json"))
+    kubectl.ok("replace", "--force", "-f", str(directory / "kept.json"))
     assert kubectl.ok(*uid) not in ("", before)
 
 

@@ -67,9 +67,9 @@ class Kubectl:
     def __init__(self, fleet: Fleet) -> None:
         config = fleet.rmctl("config", "kubeconfig")
         assert config.code == 0, config.err
-        path = fleet.folder / "kubeconfig"
+        path = fleet.directory / "kubeconfig"
         path.write_text(config.out)
-        self._environment = {**os.environ, "KUBECONFIG": str(path), "HOME": str(fleet.folder)}
+        self._environment = {**os.environ, "KUBECONFIG": str(path), "HOME": str(fleet.directory)}
 
     def __call__(self, *args: str, stdin: str = "") -> CliResult:
         command = ["kubectl", *args]
@@ -82,16 +82,16 @@ class Kubectl:
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
-        folder = Path(name)
-        definitions = folder / ".rm" / "resource-managers"
+        directory = Path(name)
+        definitions = directory / ".rm" / "resource-managers"
         definitions.mkdir(parents=True)
         for kind, text in FILES.items():
             (definitions / f"{kind}.resource_manager.py").write_text(text)
-        (folder / "server.toml").write_text("[definitions]\nloadSeconds = 120\n")
-        started = Fleet(folder)
-        started.cwd = folder
-        started.environment |= {"PYTHONPATH": str(ROOT), "XDG_CONFIG_HOME": str(folder / "config")}
-        started.server("--http", "https://127.0.0.1:0", "--config", str(folder / "server.toml"))
+        (directory / "server.toml").write_text("[definitions]\nloadSeconds = 120\n")
+        started = Fleet(directory)
+        started.cwd = directory
+        started.environment |= {"PYTHONPATH": str(ROOT), "XDG_CONFIG_HOME": str(directory / "config")}
+        started.server("--http", "https://127.0.0.1:0", "--config", str(directory / "server.toml"))
         yield started
         started.end()
 
@@ -149,7 +149,7 @@ def test_every_reference_in_the_openapi_document_resolves(fleet: Fleet, kubectl:
 
 
 def test_explain_reflects_a_changed_definition_file(fleet: Fleet, kubectl: Kubectl) -> None:
-    path = fleet.folder / ".rm" / "resource-managers" / "note.resource_manager.py"
+    path = fleet.directory / ".rm" / "resource-managers" / "note.resource_manager.py"
     path.write_text(NOTE.replace("colour: str", "paint: str"))
     try:
         assert "paint" in kubectl("explain", "note.spec").out

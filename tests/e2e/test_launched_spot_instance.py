@@ -45,7 +45,7 @@ FAR_FUTURE = "2100-01-01T00:00:00Z"
 def boot(fleet: Fleet, user_data: str, metadata: MetadataServer) -> str:
     """Runs the user data and starts the agent as its systemd unit would. Returns the node name."""
     name = read_user_data(user_data).node
-    instance = Instance(fleet.folder / name)
+    instance = Instance(fleet.directory / name)
     assert instance.boot(user_data)[0] == 0
     flags, environment = instance.agent()
     fleet.environment |= {"RM_AGENTS": environment["RM_AGENTS"], ENDPOINT_VARIABLE: metadata.url}

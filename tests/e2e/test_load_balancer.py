@@ -64,7 +64,9 @@ def balanced() -> Iterator[Balanced]:
         assert servers.first.rmctl("apply", "-f", "-", "--wait", stdin=QUIET).code == 0
         token = servers.first.rmctl("config", "token", "ana", "--role", "admin").out.strip()
         with haproxy(BALANCER, ports, idle_seconds=IDLE_SECONDS) as port:
-            yield Balanced(servers, ports, port, ClientCredentials(token, str(servers.first.folder / "tls" / "ca.pem")))
+            yield Balanced(
+                servers, ports, port, ClientCredentials(token, str(servers.first.directory / "tls" / "ca.pem"))
+            )
 
 
 def test_every_server_certificate_is_valid_for_the_load_balancer_address(balanced: Balanced) -> None:

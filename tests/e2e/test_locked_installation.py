@@ -17,7 +17,7 @@ BACKEND = """
 import zipfile
 
 
-def build_editable(folder, config_settings=None, metadata_directory=None):
+def build_editable(directory, config_settings=None, metadata_directory=None):
     name = "product-1.0-py3-none-any.whl"
     files = {
         "product.py": "def main():\\n    from importlib.metadata import version\\n    print(version('library'))\\n",
@@ -25,7 +25,7 @@ def build_editable(folder, config_settings=None, metadata_directory=None):
         "product-1.0.dist-info/WHEEL": "Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any\\n",
         "product-1.0.dist-info/entry_points.txt": "[console_scripts]\\nrmctl = product:main\\n",
     }
-    with zipfile.ZipFile(f"{folder}/{name}", "w") as archive:
+    with zipfile.ZipFile(f"{directory}/{name}", "w") as archive:
         for file, text in files.items():
             archive.writestr(file, text)
         archive.writestr("product-1.0.dist-info/RECORD", "".join(f"{file},,\\n" for file in files))
@@ -36,7 +36,7 @@ PROJECT = (
 )
 
 
-def release(folder: Path, name: str, version: str, requires: str = "") -> str:
+def release(directory: Path, name: str, version: str, requires: str = "") -> str:
     """Writes a wheel to the directory, and returns its lock file entry."""
     info = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nProvides-Extra: fast\n"
@@ -45,7 +45,7 @@ def release(folder: Path, name: str, version: str, requires: str = "") -> str:
         f"{info}/METADATA": metadata + requires,
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
-    wheel = folder / f"{name}-{version}-py3-none-any.whl"
+    wheel = directory / f"{name}-{version}-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         record = ""
         for file, text in files.items():
@@ -59,8 +59,8 @@ def release(folder: Path, name: str, version: str, requires: str = "") -> str:
 def test_a_release_that_is_newer_than_the_lock_changes_nothing(tmp_path: Path) -> None:
     """The locked `framework` requires `library[fast]`, but the lock file lists `library` without the extra."""
     released, checkout, programs = tmp_path / "released", tmp_path / "checkout", tmp_path / "programs"
-    for folder in (released, checkout, programs):
-        folder.mkdir()
+    for directory in (released, checkout, programs):
+        directory.mkdir()
     lock = release(released, "framework", "1.0", "Requires-Dist: library[fast]>=1.0\n")
     lock += release(released, "library", "1.0")
     release(released, "library", "2.0")

@@ -67,7 +67,7 @@ def test_a_job_moves_and_each_phase_is_printed(fleet: Fleet) -> None:
 
 @pytest.mark.req("F322", "F329")
 def test_the_old_process_keeps_running_if_the_new_one_exits_immediately(fleet: Fleet) -> None:
-    marker = fleet.folder / "fails"
+    marker = fleet.directory / "fails"
     before = run(fleet, f"test -e {marker} && {{ echo no licence here; exit 3; }}; {RUN_FOREVER}")
     marker.touch()
     result = fleet.rmctl("migrate", "app/main", "--strategy", "overlap")
@@ -95,7 +95,7 @@ def test_migrate_exits_with_6_without_free_capacity(fleet: Fleet) -> None:
 
 @pytest.mark.req("F325", "F307")
 def test_a_migration_continues_after_ctrl_c_and_can_then_be_aborted(fleet: Fleet) -> None:
-    gate = fleet.folder / "gate"
+    gate = fleet.directory / "gate"
     gate.touch()
     script = f"until test -e {gate}; do sleep 0.1; done; touch ready; {RUN_FOREVER}"
     before = run(fleet, script, readiness=READINESS, migrationStrategy="overlap")

@@ -36,7 +36,7 @@ spec:
   pool: default
   jobs:
     - jobName: main
-      command: [PYTHON, FOLDER/beat.py, FOLDER/beats.txt]
+      command: [PYTHON, DIRECTORY/beat.py, DIRECTORY/beats.txt]
       stopGraceSeconds: GRACE
       migrationStrategy: STRATEGY
       MORE
@@ -58,12 +58,16 @@ def start_job(fleet: Fleet, strategy: str = "stopThenStart", more: str = "", gra
 
     The job delays its exit while a file with the same name and a `.held` suffix exists.
     """
-    (fleet.folder / "beat.py").write_text(BEAT)
-    text = BUNDLE.replace("PYTHON", sys.executable).replace("FOLDER", str(fleet.folder)).replace("STRATEGY", strategy)
+    (fleet.directory / "beat.py").write_text(BEAT)
+    text = (
+        BUNDLE.replace("PYTHON", sys.executable)
+        .replace("DIRECTORY", str(fleet.directory))
+        .replace("STRATEGY", strategy)
+    )
     text = text.replace("MORE", more).replace("GRACE", str(grace))
     applied = fleet.rmctl("apply", "-f", "-", "--wait", stdin=text)
     assert applied.code == 0, applied.out + applied.err
-    return fleet.folder / "beats.txt"
+    return fleet.directory / "beats.txt"
 
 
 def get(fleet: Fleet, *args: str):
@@ -120,7 +124,7 @@ def test_the_old_instance_exits_before_the_new_one_starts(fleet):
 @pytest.mark.req("F315")
 def test_with_overlap_there_is_no_gap(fleet):
     """The new instance becomes ready after 60 heartbeats (3 seconds)."""
-    file = fleet.folder / "beats.txt"
+    file = fleet.directory / "beats.txt"
     probe = f"[sh, -c, 'test -e {file}.$RM_INSTANCE']"
     start_job(fleet, "overlap", f"readiness: {{exec: {probe}, periodSeconds: 1, graceSeconds: 600}}")
     migrate(fleet)
@@ -139,7 +143,7 @@ def test_with_overlap_there_is_no_gap(fleet):
 def test_the_old_instance_keeps_running_if_the_new_one_exits_immediately(fleet):
     start_job(fleet, "overlap")
     before = get(fleet, "job/beats/primary/main")["status"]
-    (fleet.folder / "beat.py").write_text("raise SystemExit(3)")
+    (fleet.directory / "beat.py").write_text("raise SystemExit(3)")
     migrate(fleet)
     assert outcome(fleet)["outcome"] == "aborted"
     until(lambda: not get(fleet, "job/beats/primary/main")["status"].get("move"))
@@ -152,7 +156,7 @@ def test_the_old_instance_keeps_running_if_the_new_one_exits_immediately(fleet):
 @pytest.mark.req("F388", "F391", "F420", "FA55")
 def test_server_stop_can_abort_migrations_that_have_not_stopped_their_source(fleet):
     """The new instance never becomes ready, so the old one is never sent a stop command."""
-    ready = fleet.folder / "ready"
+    ready = fleet.directory / "ready"
     ready.touch()
     start_job(fleet, "overlap", f"readiness: {{exec: [test, -e, {ready}], graceSeconds: 600}}")
     before = get(fleet, "job/beats/primary/main")["status"]

@@ -116,30 +116,30 @@ def with_lines(registry: Path, *, table: str, imported: str, line: str) -> list[
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the packages with one additional kind."""
-    folder = tmp_path_factory.mktemp("tree")
+    directory = tmp_path_factory.mktemp("tree")
     for name in PACKAGES:
-        shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    (folder / "resources" / "kinds" / "lease.py").write_text(MODEL)
-    (folder / "controllers" / "kinds" / "lease.py").write_text(CONTROLLER)
-    (folder / "api" / "http" / "presenters" / "lease.py").write_text(PRESENTER)
-    names = folder / "resources" / "names.py"
+        shutil.copytree(ROOT / name, directory / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    (directory / "resources" / "kinds" / "lease.py").write_text(MODEL)
+    (directory / "controllers" / "kinds" / "lease.py").write_text(CONTROLLER)
+    (directory / "api" / "http" / "presenters" / "lease.py").write_text(PRESENTER)
+    names = directory / "resources" / "names.py"
     names.write_text(names.read_text().replace("BUILT_IN_KINDS = (\n", f"BUILT_IN_KINDS = (\n{NAME_LINE}"))
     changes = [
         with_lines(
-            folder / "resources" / "registry.py",
+            directory / "resources" / "registry.py",
             table="KINDS",
             imported="from rmctl.resources.kinds.lease import Lease, LeaseSpec, LeaseStatus",
             line=KIND_LINE,
         ),
         with_lines(
-            folder / "controllers" / "registry.py",
+            directory / "controllers" / "registry.py",
             table="CONTROLLERS",
             imported="from rmctl.controllers.kinds.lease import LeaseController",
             line=CONTROLLER_LINE,
         ),
     ]
     assert changes == [["+", "+"], ["+", "+"]]
-    return folder
+    return directory
 
 
 @pytest.fixture(scope="module")
@@ -168,7 +168,7 @@ def test_a_new_kind_is_applied_reconciled_and_displayed(fleet: Fleet) -> None:
     assert fleet.rmctl("get", "leases").out.endswith("  ada for 3600s\n")
     assert fleet.rmctl("describe", "lease", "door").out.startswith("lease/door is held by ada.\n\nHolder  ada\n")
     assert "LeaseTaken" in fleet.rmctl("events", "--for", "lease/door").out
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.folder / "rmctl.sock")), timeout=60) as client:
+    with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock")), timeout=60) as client:
         assert "not transferable" in client.get("http://rmctl/ui/lease/door", headers={"Accept": "text/html"}).text
     assert "leases" in fleet.rmctl("api-resources").out
 

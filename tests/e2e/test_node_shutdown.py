@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from tests.support.fleet import Fleet, a_fleet
 
 pytestmark = pytest.mark.slow
@@ -37,7 +37,7 @@ def start(fleet: Fleet, name: str, script: str, **fields: Any) -> None:
 
 
 def log(fleet: Fleet, name: str) -> list[str]:
-    (directory,) = (fleet.folder / "agents" / "a" / "jobs").glob(f"*{name}.primary.j")
+    (directory,) = (fleet.directory / "agents" / "a" / "jobs").glob(f"*{name}.primary.j")
     return (directory / "log").read_text().split()
 
 
@@ -71,7 +71,7 @@ def test_a_service_survives_the_final_sigterm_of_a_shutdown_without_the_unit(fle
     """Like systemd, the test sends SIGSTOP, SIGTERM and SIGCONT to every process."""
     start(fleet, "swept", SERVICE)
     status = json.loads(fleet.rmctl("get", "job/swept/primary/j", "-o", "json").out)["status"]
-    shim = InstanceDirectory(fleet.folder / "agents" / "a" / "instances" / status["instanceId"]).shim()
+    shim = InstanceDirectory(fleet.directory / "agents" / "a" / "instances" / status["instanceId"]).shim()
     assert shim is not None
     for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT):
         for pid in (status["pid"], shim.pid):

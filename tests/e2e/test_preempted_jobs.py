@@ -30,8 +30,10 @@ def status(fleet: Fleet, name: str) -> dict[str, Any]:
 def test_preempted_jobs_get_their_grace_period_before_capacity_is_reassigned() -> None:
     with a_fleet() as fleet:
         fleet.server()
-        (fleet.folder / "devices.json").write_text(json.dumps([{"id": f"GPU-{at}", "class": "gpu"} for at in range(2)]))
-        fleet.agent("box", "--capacity", "4", "--devices", str(fleet.folder / "devices.json"))
+        (fleet.directory / "devices.json").write_text(
+            json.dumps([{"id": f"GPU-{at}", "class": "gpu"} for at in range(2)])
+        )
+        fleet.agent("box", "--capacity", "4", "--devices", str(fleet.directory / "devices.json"))
         assert fleet.rmctl("wait", "node/box").code == 0
         spot = fleet.rmctl("reserve", "spot", "--gpus", "2", "--preemptible", "--holder", "train")
         assert spot.code == 0, spot.out + spot.err

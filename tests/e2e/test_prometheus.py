@@ -25,8 +25,8 @@ from tests.architecture.tree import ROOT
 from tests.support.builders import a_bundle, a_job_spec, a_pool
 from tests.support.http_serving import serving
 
-FOLDER = ROOT / "docs" / "prometheus"
-RULES = FOLDER / "rules.yaml"
+DIRECTORY = ROOT / "docs" / "prometheus"
+RULES = DIRECTORY / "rules.yaml"
 STEPS = 120
 BROKEN: dict[Ref, tuple[dict[str, Any], dict[str, Any]]] = {
     Ref("pool", "local"): (a_pool(), {"conditions": [("RemediationHeld", True, "MassLoss")], "spend": {"perHour": 3}}),
@@ -105,13 +105,13 @@ def series(text: str, *, growing: bool) -> list[dict[str, str]]:
 
 
 def evaluate(
-    folder: Path, read: list[dict[str, str]], expected: dict[str, list[dict[str, Any]]], *, minutes: int
+    directory: Path, read: list[dict[str, str]], expected: dict[str, list[dict[str, Any]]], *, minutes: int
 ) -> None:
     """Evaluates the rules with promtool, at a scrape interval of `minutes`, and checks the final results."""
     end = f"{minutes * STEPS}m"
     tests = [{"expr": expr, "eval_time": end, "exp_samples": samples} for expr, samples in expected.items()]
     case = {"interval": f"{minutes}m", "input_series": read, "promql_expr_test": tests}
-    file = folder / "case.yaml"
+    file = directory / "case.yaml"
     file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [case]}))
     result = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
@@ -162,7 +162,7 @@ def test_alerts_fire_only_when_something_is_broken(scrapes: Scrapes, tmp_path: P
 
 @pytest.mark.needs("promtool")
 def test_every_dashboard_query_returns_data(scrapes: Scrapes, tmp_path: Path) -> None:
-    dashboard = json.loads((FOLDER / "board.json").read_text())
+    dashboard = json.loads((DIRECTORY / "board.json").read_text())
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
     expected: dict[str, Any] = {
         f"count({query.replace('$__rate_interval', '5m')}) > bool 0": [{"value": 1}] for query in queries

@@ -113,9 +113,9 @@ def test_json_output_is_complete_and_not_sanitized(site: Site) -> None:
 @pytest.mark.req("T57")
 def test_tokens_and_credentials_are_stored_as_hashes_and_never_shown(site: Site) -> None:
     """Covers the join token, which is printed once, and the credential that the agent stores in a file."""
-    folder = site.fleet.folder
-    credential = (folder / "agents" / "mybox" / "credential").read_text().strip()
-    with closing(sqlite3.connect(f"file:{folder / 'state.db'}?mode=ro", uri=True)) as file:
+    directory = site.fleet.directory
+    credential = (directory / "agents" / "mybox" / "credential").read_text().strip()
+    with closing(sqlite3.connect(f"file:{directory / 'state.db'}?mode=ro", uri=True)) as file:
         dump = "\n".join(file.iterdump())
     outputs = [
         site.shown(*args)
@@ -127,7 +127,7 @@ def test_tokens_and_credentials_are_stored_as_hashes_and_never_shown(site: Site)
             ("metrics",),
         )
     ]
-    logs = [path.read_text() for path in folder.glob("*.log")]
+    logs = [path.read_text() for path in directory.glob("*.log")]
     assert [
         secret for secret in (site.token, credential) if any(secret in text for text in (dump, *outputs, *logs))
     ] == []

@@ -24,8 +24,8 @@ def gpu_inventory(count: int) -> str:
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
         fleet.server()
-        (fleet.folder / "devices.json").write_text(gpu_inventory(4))
-        fleet.agent("box", "--capacity", "4", "--devices", str(fleet.folder / "devices.json"))
+        (fleet.directory / "devices.json").write_text(gpu_inventory(4))
+        fleet.agent("box", "--capacity", "4", "--devices", str(fleet.directory / "devices.json"))
         assert fleet.rmctl("wait", "node/box").code == 0
         yield fleet
 
@@ -100,8 +100,8 @@ def test_the_pool_lease_placer_books_every_reservation_that_fits(tmp_path: Path)
     config.write_text('[placement]\nplacer = "pool-lease"\nmaxBatch = 2\n')
     with a_fleet() as fleet:
         fleet.server("--config", str(config))
-        (fleet.folder / "devices.json").write_text(gpu_inventory(4))
-        fleet.agent("box", "--capacity", "4", "--devices", str(fleet.folder / "devices.json"))
+        (fleet.directory / "devices.json").write_text(gpu_inventory(4))
+        fleet.agent("box", "--capacity", "4", "--devices", str(fleet.directory / "devices.json"))
         assert fleet.rmctl("wait", "node/box").code == 0
         for number in range(4):
             booked = fleet.rmctl("reserve", f"r{number}", "--gpus", "1")

@@ -61,7 +61,7 @@ class History:
     """Replays every job revision since construction, so that no outage can hide between two polls."""
 
     def __init__(self, fleet: Fleet) -> None:
-        self._socket = str(fleet.folder / "rmctl.sock")
+        self._socket = str(fleet.directory / "rmctl.sock")
         self._start = self._list()
 
     def _client(self) -> httpx.Client:
@@ -166,7 +166,7 @@ def test_drains_through_two_servers_leave_one_job_ready(tmp_path: Path) -> None:
         succeed(fleet, "patch", "pool/default", "-p", '{"spec": {"disruption": {"maxMoving": 4}}}')
         succeed(fleet, "apply", "-f", "-", "--wait", stdin=a_web(tmp_path, count=2))
         for name in "cd":
-            fleet.agent(name, "--capacity", "1", "--server", f"unix:{other.folder}/agents.sock")
+            fleet.agent(name, "--capacity", "1", "--server", f"unix:{other.directory}/agents.sock")
         history = History(fleet)
         for drain in [threads.submit(succeed, fleet, "drain", "a"), threads.submit(succeed, other, "drain", "b")]:
             drain.result()

@@ -17,7 +17,7 @@ GOOD, FIXED = ["sleep", "1000"], ["sleep", "2000"]
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
-        config = fleet.folder / "server.toml"
+        config = fleet.directory / "server.toml"
         config.write_text("experimental.nodeServices = true\n")
         fleet.server("--config", str(config))
         for node in ("n1", "n2", "n3"):
@@ -58,7 +58,7 @@ def test_a_fix_reaches_all_crashing_jobs_in_one_step(fleet: Fleet) -> None:
     for job in ("web", "web-2", "web-3"):
         for goal in ("create", "jsonpath={.status.lastExit.code}=1"):
             assert fleet.rmctl("wait", f"job/crashing/primary/{job}", f"--for={goal}").code == 0
-    gate = fleet.folder / "fixed"
+    gate = fleet.directory / "fixed"
     fix = bundle(command=FIXED, readiness={"exec": ["test", "-e", str(gate)], "periodSeconds": 1})
     assert apply(fleet, "bundle", "crashing", fix).code == 0
     assert fleet.rmctl("wait", "bundle/crashing", "--for=jsonpath={.status.observedGeneration}=2").code == 0
@@ -99,7 +99,7 @@ def test_a_bad_reload_reaches_one_job(fleet: Fleet) -> None:
 
 
 def test_a_late_crash_halts_the_rollout_and_is_not_ready_in_the_history(fleet: Fleet) -> None:
-    gate = fleet.folder / "crash"
+    gate = fleet.directory / "crash"
     late = ["sh", "-c", f"until test -e {gate}; do sleep 0.2; done; exit 1"]
     assert apply(fleet, "bundle", "late", bundle(command=GOOD), "--wait").code == 0
     assert apply(fleet, "bundle", "late", bundle({"minReadySeconds": 600}, command=late)).code == 0

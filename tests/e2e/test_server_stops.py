@@ -33,15 +33,15 @@ class SelfProbingServer(Server):
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     with a_fleet() as fleet:
-        yield fleet.folder
+        yield fleet.directory
 
 
 @pytest.mark.req("F387", "F389", "F396")
 @pytest.mark.anyio
-async def test_a_stopping_server_is_not_ready_but_responds_until_its_work_finishes(folder):
-    server = SelfProbingServer(ServerSettings(data=str(folder)))
+async def test_a_stopping_server_is_not_ready_but_responds_until_its_work_finishes(directory):
+    server = SelfProbingServer(ServerSettings(data=str(directory)))
     server.statuses = []
     serving = asyncio.create_task(server.serve())
     transport = httpx.AsyncHTTPTransport(uds=str(server.http_socket))
@@ -67,7 +67,7 @@ def test_a_watch_interrupted_by_a_restart_resumes_from_its_bookmark():
     with a_fleet() as fleet:
         first = fleet.server()
         client = httpx.Client(
-            transport=httpx.HTTPTransport(uds=str(fleet.folder / "rmctl.sock")), base_url="http://rmctl", timeout=60
+            transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock")), base_url="http://rmctl", timeout=60
         )
         manifest = {"apiVersion": "rmctl/v1", "kind": "template", "spec": {"command": ["x"]}}
 

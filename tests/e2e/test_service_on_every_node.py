@@ -38,7 +38,7 @@ def many(count: int) -> str:
 
 def test_a_service_runs_once_on_every_node_and_no_drain_waits_for_it() -> None:
     with a_fleet() as fleet:
-        config = fleet.folder / "server.toml"
+        config = fleet.directory / "server.toml"
         config.write_text(SETTINGS)
         fleet.server("--config", str(config))
         assert fleet.rmctl("apply", "-f", "-", stdin=many(20)).code == 0

@@ -94,7 +94,7 @@ def test_secrets_logs_and_exec_reach_a_node_connected_to_another_server(servers:
         finally:
             logs.kill()
     assert SECRET not in subprocess.check_output([postgres.programs() / "pg_dump", servers.url], text=True)
-    with grpc.insecure_channel(f"unix:{a.folder}/agents.sock") as channel, pytest.raises(grpc.RpcError) as raised:
+    with grpc.insecure_channel(f"unix:{a.directory}/agents.sock") as channel, pytest.raises(grpc.RpcError) as raised:
         channel.unary_unary(f"/{relay.SERVICE}/Send")(b"{}")
     assert raised.value.code() == grpc.StatusCode.UNAUTHENTICATED
     assert servers.errors() == []
@@ -102,7 +102,7 @@ def test_secrets_logs_and_exec_reach_a_node_connected_to_another_server(servers:
 
 def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Servers) -> None:
     fleet, store = servers.first, ("--store", servers.url)
-    backup = str(fleet.folder / "moved.db")
+    backup = str(fleet.directory / "moved.db")
 
     def run(*args: str, stdin: str = "") -> str:
         result = fleet.rmctl(*args, stdin=stdin)
@@ -132,7 +132,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     assert "No server may use the old database again" in fleet.rmctl("restore", backup).err
     fleet.server()
     assert resume() == pid
-    values = json.loads((fleet.folder / "secrets" / "default" / "shop.json").read_text())
+    values = json.loads((fleet.directory / "secrets" / "default" / "shop.json").read_text())
     assert values == {"word": SECRET, "later": "set on PostgreSQL"}
 
 
@@ -164,5 +164,5 @@ def test_a_server_reports_an_unresponsive_database_recovers_and_stops_on_sigterm
         server = servers.running["a"].popen
         server.terminate()
         assert server.wait() == 0
-        assert "this server can write to its database again" in (fleet.folder / "server.log").read_text()
+        assert "this server can write to its database again" in (fleet.directory / "server.log").read_text()
         assert servers.errors() == []

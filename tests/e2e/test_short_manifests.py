@@ -31,7 +31,7 @@ Rmctl = Callable[..., CliResult]
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
-        settings = fleet.folder / "server.toml"
+        settings = fleet.directory / "server.toml"
         settings.write_text("experimental.nodeServices = true\n")
         fleet.server("--config", str(settings))
         fleet.agent("node-s", "--capacity", "4")
@@ -47,7 +47,9 @@ def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.
     def run(*args: str, manifest: str = "", code: int = 0) -> CliResult:
         (tmp_path / "manifest.yaml").write_text(manifest)
         file = ("-f", str(tmp_path / "manifest.yaml")) if manifest else ()
-        result = CliResult(main(["--server", f"unix://{fleet.folder}/rmctl.sock", *args, *file]), *capsys.readouterr())
+        result = CliResult(
+            main(["--server", f"unix://{fleet.directory}/rmctl.sock", *args, *file]), *capsys.readouterr()
+        )
         assert result.code == code, result
         return result
 

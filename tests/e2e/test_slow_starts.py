@@ -59,7 +59,7 @@ def test_a_job_that_becomes_ready_late_is_neither_restarted_nor_counted() -> Non
         server.popen.wait()
         fleet.server()
         wait(fleet, "node/mybox", "Ready")
-        (fleet.folder / "agents" / "mybox" / "jobs" / "slow.primary.web" / "up").touch()
+        (fleet.directory / "agents" / "mybox" / "jobs" / "slow.primary.web" / "up").touch()
         wait(fleet, "bundle/slow", "Ready")
         after = status(fleet, "slow/primary/web")
         assert (after["pid"], after["attempt"], after["startedAt"]) == (before["pid"], 1, before["startedAt"])

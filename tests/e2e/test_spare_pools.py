@@ -110,7 +110,7 @@ def test_a_consumed_spare_is_replaced_and_deleting_the_spare_pool_terminates_onl
     )
     assert get(fleet, "pool/cloud")["status"]["spareTarget"] == 2
 
-    gate = fleet.folder / "gate"
+    gate = fleet.directory / "gate"
     gate.touch()
     apply(fleet, JOB.replace("GATE", str(gate)))
     assert fleet.rmctl("wait", "bundle/app", "--timeout", "60s").code == 0, fleet.rmctl("why", "app/main").out
@@ -135,7 +135,7 @@ def test_a_consumed_spare_is_replaced_and_deleting_the_spare_pool_terminates_onl
 def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_migration(cloud):
     fleet, site = cloud
     apply(fleet, POOL)
-    gate = fleet.folder / "gate"
+    gate = fleet.directory / "gate"
     gate.touch()
     for name in ("own-a", "own-b"):
         token = fleet.rmctl("node", "token", name, "--pool", "cloud").out.strip()
@@ -157,7 +157,7 @@ def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_m
         greeting.inventory.images.extend(["encode:1"] if name == warm else [])
         return greeting
 
-    fakes = FakeAgents(f"unix:{fleet.folder}/agents.sock", sorted(tokens), hello=hello)
+    fakes = FakeAgents(f"unix:{fleet.directory}/agents.sock", sorted(tokens), hello=hello)
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(fakes.running()):
         assert fleet.rmctl("wait", "spare-pool/cloud", "--timeout", "60s").code == 0, (
             fleet.rmctl("why", "sp/cloud").out + fleet.rmctl("get", "nodes").out + fleet.rmctl("queue").out

@@ -37,7 +37,7 @@ class Listeners:
         fleet.server("--http", "https://127.0.0.1:0", "--http", "127.0.0.1:0", "--agents", "tls://127.0.0.1:0")
         listeners = fleet.rmctl("server", "status", "-o", "jsonpath={.listeners[1]} {.listeners[2]} {.agents[1]}").out
         self.secure, self.plain, self.agents = (int(listener.rpartition(":")[2]) for listener in listeners.split())
-        self.tls = fleet.folder / "tls"
+        self.tls = fleet.directory / "tls"
 
     def context(self, certificate: Path | None = None) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=str(self.tls / "ca.pem"))
@@ -79,7 +79,7 @@ class Signer:
 
     def sign(
         self,
-        folder: Path,
+        directory: Path,
         *,
         begins: float = -1,
         ends: float = 1,
@@ -100,7 +100,7 @@ class Signer:
             .add_extension(x509.ExtendedKeyUsage([use]), critical=False)
             .sign(self.key, hashes.SHA256())
         )
-        path = folder / "shown.pem"
+        path = directory / "shown.pem"
         path.write_bytes(
             key.private_bytes(
                 serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -110,30 +110,32 @@ class Signer:
         return path
 
 
-def issued(doors: Listeners, folder: Path, name: str, role: str) -> Path:
-    path = folder / f"{name}.pem"
+def issued(doors: Listeners, directory: Path, name: str, role: str) -> Path:
+    path = directory / f"{name}.pem"
     result = doors.fleet.rmctl("config", "certificate", name, "--role", role, "--to", str(path))
     assert result.code == 0, result.err
     return path
 
 
-def an_invalid_certificate(case: str, doors: Listeners, folder: Path) -> Path:
+def an_invalid_certificate(case: str, doors: Listeners, directory: Path) -> Path:
     own = Signer((doors.tls / "authority.pem").read_bytes())
     match case:
         case "another CA, same name":
-            other = Authority(folder / "other", ())
-            return Signer((folder / "other" / "authority.pem").read_bytes()).sign(folder) if other.pem else folder
+            other = Authority(directory / "other", ())
+            return (
+                Signer((directory / "other" / "authority.pem").read_bytes()).sign(directory) if other.pem else directory
+            )
         case "expired":
-            return own.sign(folder, begins=-9, ends=-1)
+            return own.sign(directory, begins=-9, ends=-1)
         case "not yet valid":
-            return own.sign(folder, begins=1, ends=9)
+            return own.sign(directory, begins=1, ends=9)
         case "for servers":
-            return own.sign(folder, use=ExtendedKeyUsageOID.SERVER_AUTH)
+            return own.sign(directory, use=ExtendedKeyUsageOID.SERVER_AUTH)
         case "the server's own":
             return doors.tls / "server.pem"
         case _:
-            leaf = issued(doors, folder, "leaf", "viewer")
-            return Signer(leaf.read_bytes()).sign(folder)
+            leaf = issued(doors, directory, "leaf", "viewer")
+            return Signer(leaf.read_bytes()).sign(directory)
 
 
 @pytest.mark.req("B98")
@@ -194,7 +196,7 @@ def test_an_agent_joins_over_tls_and_pins_the_ca(doors):
     fleet = doors.fleet
     agent = fleet.agent("node-t", "--capacity", "2", "--server", f"tls://127.0.0.1:{doors.agents}")
     assert agent.pending_reservations.startswith("rmctl agent ready   node-t")
-    assert (fleet.folder / "agents" / "node-t" / "ca.pem").read_bytes() == (doors.tls / "ca.pem").read_bytes()
+    assert (fleet.directory / "agents" / "node-t" / "ca.pem").read_bytes() == (doors.tls / "ca.pem").read_bytes()
     assert fleet.rmctl("wait", "node/node-t", "--for=Ready", "--timeout", "60s").code == 0
     agent.popen.terminate()
     agent.popen.wait()

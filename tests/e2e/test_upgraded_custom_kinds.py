@@ -22,8 +22,8 @@ Apply = Callable[..., CliResult]
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as upgraded:
-        unpack("custom-kinds-0005", upgraded.folder)
-        upgraded.cwd = upgraded.folder / "project"
+        unpack("custom-kinds-0005", upgraded.directory)
+        upgraded.cwd = upgraded.directory / "project"
         for kind in ("alert", "migration", "spare-pool", "mig"):
             write_definition(upgraded.cwd, kind)
         assert upgraded.server().line.startswith("rmctl server ready")
@@ -33,13 +33,15 @@ def fleet() -> Iterator[Fleet]:
 @pytest.fixture
 def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Rmctl:
     monkeypatch.setenv("RMCTL_CONFIG", fleet.environment["RMCTL_CONFIG"])
-    return lambda *words: CliResult(main(["--server", f"unix:{fleet.folder}/rmctl.sock", *words]), *capsys.readouterr())
+    return lambda *words: CliResult(
+        main(["--server", f"unix:{fleet.directory}/rmctl.sock", *words]), *capsys.readouterr()
+    )
 
 
 @pytest.fixture
 def apply(fleet: Fleet, rmctl: Rmctl) -> Apply:
     def run(kind: str, name: str, spec: object, *flags: str) -> CliResult:
-        file = fleet.folder / "manifest.json"
+        file = fleet.directory / "manifest.json"
         file.write_text(json.dumps(a_manifest(kind, name, spec)))
         return rmctl("apply", "-f", str(file), *flags)
 
@@ -48,7 +50,7 @@ def apply(fleet: Fleet, rmctl: Rmctl) -> Apply:
 
 @pytest.fixture
 def http(fleet: Fleet) -> Iterator[httpx.Client]:
-    transport = httpx.HTTPTransport(uds=str(fleet.folder / "rmctl.sock"), verify=False)
+    transport = httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
     with httpx.Client(transport=transport, base_url="http://rmctl", timeout=60) as client:
         yield client
 
@@ -106,14 +108,14 @@ def test_a_definition_file_shadows_a_built_in_kind_only_while_it_exists(fleet: F
         return str(http.get(f"{API}/drains").json()["kind"])
 
     built_in = kind_of_list()
-    path = write_definition(fleet.folder / "project", "drain")
+    path = write_definition(fleet.directory / "project", "drain")
     until(kind_of_list, lambda kind: kind.startswith("custom-drain"))
     path.unlink()
     until(kind_of_list, lambda kind: kind == built_in)
 
 
 def test_a_definitions_own_tests_still_pass(fleet: Fleet) -> None:
-    with forgetting_kinds(), Trial(write_definition(fleet.folder / "tests", "alert")) as trial:
+    with forgetting_kinds(), Trial(write_definition(fleet.directory / "tests", "alert")) as trial:
         trial.apply("one", {"text": "hello"})
         trial.run()
         assert (trial.get("one").ready, [effect.key for effect in trial.effects("one")]) == (True, ["alert:1"])

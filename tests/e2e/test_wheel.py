@@ -27,10 +27,10 @@ NAMES = ("agent", "api", "cli", "controllers", "placement", "resources", "store"
 QUIET = ("-q", "--no-deps", "--no-index", "--no-build-isolation", "--disable-pip-version-check")
 
 
-def build(form: str, folder: Path) -> Path:
-    command = [sys.executable, "-m", "hatchling", "build", "-t", form, "-d", str(folder)]
+def build(form: str, directory: Path) -> Path:
+    command = [sys.executable, "-m", "hatchling", "build", "-t", form, "-d", str(directory)]
     subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
-    (artifact,) = folder.iterdir()
+    (artifact,) = directory.iterdir()
     return artifact
 
 
@@ -39,10 +39,10 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build("wheel", tmp_path_factory.mktemp("wheel"))
 
 
-def install(source: str, folder: Path) -> Path:
+def install(source: str, directory: Path) -> Path:
     """Installs the package in a new virtualenv that borrows the tests' dependencies. Returns its bin directory."""
-    venv.create(folder, with_pip=True)
-    python = folder / "bin" / "python"
+    venv.create(directory, with_pip=True)
+    python = directory / "bin" / "python"
     query = [python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
     packages = Path(subprocess.run(query, check=True, capture_output=True, text=True).stdout.strip())
     libraries = {sysconfig.get_path("purelib"), sysconfig.get_path("platlib")}
@@ -51,7 +51,7 @@ def install(source: str, folder: Path) -> Path:
         [python, "-m", "pip", "install", *QUIET, source], capture_output=True, text=True, check=False
     )
     assert result.returncode == 0, result.stderr
-    return folder / "bin"
+    return directory / "bin"
 
 
 @pytest.fixture

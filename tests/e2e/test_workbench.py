@@ -24,7 +24,7 @@ from tests.support.definition_host import HostHarness, a_host_harness
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """A short path, because Unix socket paths are limited to 107 bytes."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         yield Path(name)
@@ -33,9 +33,9 @@ def folder() -> Iterator[Path]:
 class Bench:
     """The developer's terminal, run in a thread. Records each reconcile's (project, key) and its environment."""
 
-    def __init__(self, folder: Path, file: Path) -> None:
+    def __init__(self, directory: Path, file: Path) -> None:
         self.file = file
-        self.socket = folder / "bench.sock"
+        self.socket = directory / "bench.sock"
         self.reconciled: list[tuple[str, str]] = []
         self.environment: Mapping[str, str] = {}
         self._listener = socket.socket(socket.AF_UNIX)
@@ -68,8 +68,8 @@ class Bench:
 
 
 @contextmanager
-def a_bench(folder: Path, file: Path) -> Iterator[Bench]:
-    bench = Bench(folder, file)
+def a_bench(directory: Path, file: Path) -> Iterator[Bench]:
+    bench = Bench(directory, file)
     try:
         yield bench
     finally:
@@ -84,9 +84,12 @@ def own_file(house: HostHarness, project: Path) -> Path:
 
 
 @pytest.mark.req("T54", "T14")
-def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(folder: Path) -> None:
-    acme = folder / "acme"
-    with a_host_harness(folder, projects={"acme": acme}) as house, a_bench(folder, own_file(house, acme)) as bench:
+def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(directory: Path) -> None:
+    acme = directory / "acme"
+    with (
+        a_host_harness(directory, projects={"acme": acme}) as house,
+        a_bench(directory, own_file(house, acme)) as bench,
+    ):
         house.host.attach_dev_session(Ref("gadget", "", "acme"), bench.file, bench.socket)
         refs = [house.create("gadget", name, project=project) for name, project in (("a", "acme"), ("d", "default"))]
         assert house.run(limit=2) == 2
@@ -97,29 +100,29 @@ def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(fol
 
 
 @pytest.mark.req("T54")
-def test_a_second_terminal_is_rejected_until_the_first_exits(folder: Path) -> None:
-    with a_host_harness(folder) as house:
+def test_a_second_terminal_is_rejected_until_the_first_exits(directory: Path) -> None:
+    with a_host_harness(directory) as house:
         ref, file = Ref("gadget", "", "default"), house.put("gadget")
-        with a_bench(folder, file) as bench:
+        with a_bench(directory, file) as bench:
             house.host.attach_dev_session(ref, file, bench.socket)
             expected = f'{file} is already run by pid {os.getpid()}, for project "default"'
             with pytest.raises(DevSessionRejected, match=re.escape(expected)):
-                house.host.attach_dev_session(ref, file, folder / "other.sock")
-        house.host.attach_dev_session(ref, file, folder / "other.sock")
+                house.host.attach_dev_session(ref, file, directory / "other.sock")
+        house.host.attach_dev_session(ref, file, directory / "other.sock")
 
 
 @pytest.mark.req("T57", "S19")
 def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("THE_TOKEN", "sentinel-credential")
     monkeypatch.setenv("ANOTHER", "of the server alone")
     body = """
     return ctx.settled(conditions=[condition_true("Ready", "Fine", os.environ["THE_TOKEN"])])
     """
-    with a_host_harness(folder, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as house:
+    with a_host_harness(directory, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as house:
         file = house.put("gadget", body)
-        with a_bench(folder, file) as bench:
+        with a_bench(directory, file) as bench:
             house.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)
             ref = house.create("gadget", "g")
             house.run()

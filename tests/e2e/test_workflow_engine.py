@@ -24,30 +24,30 @@ import os, signal, sys, threading, time
 from pathlib import Path
 from rmctl import workflow
 
-def note(folder, text):
-    with open(Path(folder, "seen"), "a") as file:
+def note(directory, text):
+    with open(Path(directory, "seen"), "a") as file:
         file.write(text + "\\n")
     return text.upper()
 """
 STEPS = """
 @workflow("build")
 def build(ctx, given):
-    folder = given["folder"]
-    a = ctx.step("a", lambda: note(folder, "a"))
+    directory = given["directory"]
+    a = ctx.step("a", lambda: note(directory, "a"))
     b = ctx.step("b", lambda: {body})
-    c = ctx.step("c", lambda: note(folder, "c"))
+    c = ctx.step("c", lambda: note(directory, "c"))
     return {{"made": [a, b, c]}}
 """
 SLOW = """
 @workflow("build")
 def build(ctx, given):
-    folder = Path(given["folder"])
-    ctx.step("a", lambda: note(folder, "a"))
+    directory = Path(given["directory"])
+    ctx.step("a", lambda: note(directory, "a"))
     def wait():
-        (folder / "pid").write_text(str(os.getpid()))
-        while not (folder / "go").exists():
+        (directory / "pid").write_text(str(os.getpid()))
+        while not (directory / "go").exists():
             time.sleep(0.01)
-        return note(folder, "b")
+        return note(directory, "b")
     ctx.step("b", wait)
     answer = ctx.checkpoint("approval")
     return answer
@@ -70,7 +70,7 @@ def request_run(house: HostHarness, **more: Any) -> str:
     ref = house.create("site", "s")
     owner: Resource[Any, Any] = house.get(ref)
     house.store.write(lambda tx: queue.remove(tx, ref))
-    request = RunRequest("k", "build", {"folder": str(house.folder), **more})
+    request = RunRequest("k", "build", {"directory": str(house.directory), **more})
     return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
@@ -87,11 +87,11 @@ def steps(house: HostHarness, run_id: str) -> list[tuple[str, str]]:
 
 
 def seen(house: HostHarness) -> list[str]:
-    return seen_in(house.folder)
+    return seen_in(house.directory)
 
 
-def seen_in(folder: Path) -> list[str]:
-    path = folder / "seen"
+def seen_in(directory: Path) -> list[str]:
+    path = directory / "seen"
     return path.read_text().split() if path.exists() else []
 
 
@@ -102,7 +102,7 @@ def enqueue_count(house: HostHarness) -> int:
 
 @pytest.mark.req("T42", "T44")
 def test_a_workflow_runs_to_completion_and_enqueues_its_parent(house: HostHarness) -> None:
-    put(house, STEPS.format(body='note(folder, "b")'))
+    put(house, STEPS.format(body='note(directory, "b")'))
     run_id = request_run(house)
     house.host.engine.run(run_id)
     record = run(house, run_id)
@@ -121,7 +121,7 @@ def test_an_async_workflow_runs_to_completion(house: HostHarness) -> None:
 @workflow("build")
 async def build(ctx, given):
     async def work():
-        return note(given["folder"], "a")
+        return note(given["directory"], "a")
     return await ctx.step("a", work)
 """,
     )
@@ -131,11 +131,11 @@ async def build(ctx, given):
 
 
 KILLED = """
-def work(folder, name):
+def work(directory, name):
     for when in ("before", "after"):
-        marker = Path(folder, f"{when}-{name}")
+        marker = Path(directory, f"{when}-{name}")
         if when == "after":
-            note(folder, name)
+            note(directory, name)
         if not marker.exists():
             marker.touch()
             os.kill(victim(), signal.SIGKILL)
@@ -144,7 +144,7 @@ def work(folder, name):
 
 @workflow("build")
 def build(ctx, given):
-    return "".join(ctx.step(n, lambda n=n: work(given["folder"], n)) for n in "abc")
+    return "".join(ctx.step(n, lambda n=n: work(given["directory"], n)) for n in "abc")
 
 """
 
@@ -172,14 +172,14 @@ def test_a_manual_step_with_an_unknown_outcome_waits_for_an_operator(house: Host
     put(
         house,
         """
-def push(folder):
-    note(folder, "pushed")
+def push(directory):
+    note(directory, "pushed")
     os._exit(3)
 
 @workflow("build")
 def build(ctx, given):
-    first = ctx.step("first", lambda: note(given["folder"], "first"))
-    return [first, ctx.step("push", lambda: push(given["folder"]), manual=True)]
+    first = ctx.step("first", lambda: note(given["directory"], "first"))
+    return [first, ctx.step("push", lambda: push(given["directory"]), manual=True)]
 """,
     )
     run_id = request_run(house)
@@ -245,7 +245,7 @@ def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
 @pytest.mark.req("T43", "T45")
 def test_recorded_steps_are_not_repeated_after_an_interruption(house: HostHarness) -> None:
     """Steps, manual steps and checkpoint responses all survive a temporarily missing or broken workflow file."""
-    body = 'note(folder, "b"), manual=True)\n    ctx.checkpoint("asked"'
+    body = 'note(directory, "b"), manual=True)\n    ctx.checkpoint("asked"'
     put(house, STEPS.format(body=body))
     run_id = request_run(house)
     house.host.engine.run(run_id)
@@ -266,7 +266,7 @@ def test_recorded_steps_are_not_repeated_after_an_interruption(house: HostHarnes
 
 def request_another_run(house: HostHarness, *, key: str = "k", **more: Any) -> str:
     owner = house.get(Ref("site", "s", "default"))
-    request = RunRequest(key, "build", {"folder": str(house.folder), **more})
+    request = RunRequest(key, "build", {"directory": str(house.directory), **more})
     return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
@@ -279,12 +279,12 @@ def test_threads_that_outlive_their_run_cannot_record_steps_in_another(house: Ho
 @workflow("build")
 def build(ctx, given):
     def late():
-        while not Path(given["folder"], "go").exists():
+        while not Path(given["directory"], "go").exists():
             time.sleep(0.01)
-        ctx.step("late", lambda: note(given["folder"], "late"))
+        ctx.step("late", lambda: note(given["directory"], "late"))
     if given.get("last"):
-        Path(given["folder"], "go").touch()
-        return [os.getpid(), ctx.step("mine", lambda: note(given["folder"], "mine"))]
+        Path(given["directory"], "go").touch()
+        return [os.getpid(), ctx.step("mine", lambda: note(given["directory"], "mine"))]
     for _ in range(3):
         threading.Thread(target=late).start()
     return os.getpid()
@@ -304,7 +304,7 @@ def build(ctx, given):
 
 @pytest.mark.req("T42", "T45")
 def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(house: HostHarness) -> None:
-    put(house, STEPS.format(body='note(folder, "b")'))
+    put(house, STEPS.format(body='note(directory, "b")'))
     run_id = request_run(house)
     house.host.engine._due.clear()
     house.host.engine.start()
@@ -329,10 +329,10 @@ def test_cancelling_a_running_workflow_kills_its_process(house: HostHarness) -> 
 STUBBORN = """
 @workflow("build")
 def build(ctx, given):
-    folder = Path(given["folder"])
-    ctx.step("a", lambda: note(folder, "a"))
+    directory = Path(given["directory"])
+    ctx.step("a", lambda: note(directory, "a"))
     def hang():
-        (folder / "pid").write_text(str(os.getpid()))
+        (directory / "pid").write_text(str(os.getpid()))
         {body}
     ctx.step("b", hang)
 """
@@ -358,8 +358,8 @@ def test_stopping_the_server_mid_step_does_not_fail_the_run(house: HostHarness) 
     thread.join()
     assert (run(house, run_id).state, run(house, run_id).engine) == ("running", house.host.engine._engine.name)
     house.store.close()
-    (house.folder / "go").touch()
-    with a_host_harness(house.folder, engine=house.host.engine._engine.name) as restarted:
+    (house.directory / "go").touch()
+    with a_host_harness(house.directory, engine=house.host.engine._engine.name) as restarted:
         restarted.host.engine.run(run_id)
         record = run(restarted, run_id)
         assert (record.state, record.waits_for, record.epoch) == ("waiting", "approval", 2)
@@ -388,11 +388,11 @@ def test_a_step_result_is_recorded_once_a_full_store_has_space_again(
 ) -> None:
     with a_host_harness(tmp_path) as house:
         house.put("site")
-        put(house, SLOW.replace('return note(folder, "b")', 'return note(folder, "b") * 50_000'))
+        put(house, SLOW.replace('return note(directory, "b")', 'return note(directory, "b") * 50_000'))
         run_id = request_run(house)
         thread, _pid = run_until_second_step(house, run_id)
         limit(house.store, 0)
-        (house.folder / "go").touch()
+        (house.directory / "go").touch()
         until(lambda: "the store refuses writes" in capsys.readouterr().out)
         limit(house.store, None)
         thread.join()
@@ -404,7 +404,7 @@ def test_a_step_result_is_recorded_once_a_full_store_has_space_again(
 def test_a_run_whose_process_fails_to_start_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with a_host_harness(tmp_path) as house:
         house.put("site")
-        put(house, STEPS.format(body='note(folder, "b")'))
+        put(house, STEPS.format(body='note(directory, "b")'))
         run_id = request_run(house)
         house.host.engine._due.clear()
         monkeypatch.setattr("sys.executable", str(tmp_path / "gone"))
@@ -418,12 +418,12 @@ def test_a_run_whose_process_fails_to_start_is_retried(tmp_path: Path, monkeypat
 
 @pytest.mark.req("T43", "T45")
 def test_a_fork_skips_completed_steps_and_retries_the_failed_one(house: HostHarness) -> None:
-    body = 'note(folder, "b") if Path(folder, "mended").exists() else 1 / 0'
+    body = 'note(directory, "b") if Path(directory, "mended").exists() else 1 / 0'
     put(house, STEPS.format(body=body))
     run_id = request_run(house)
     house.host.engine.run(run_id)
     assert run(house, run_id).state == "failed"
-    (house.folder / "mended").touch()
+    (house.directory / "mended").touch()
     forked = house.store.write(lambda tx: fork(tx, run(house, run_id), run_id))
     house.host.engine.run(forked.run_id)
     record = run(house, forked.run_id)
@@ -438,18 +438,18 @@ def test_a_run_resumes_on_the_engine_that_started_it(tmp_path: Path) -> None:
     body = """
 @workflow("build")
 def build(ctx, given):
-    a = ctx.step("a", lambda: note(given["folder"], "a"))
+    a = ctx.step("a", lambda: note(given["directory"], "a"))
     return a + ctx.checkpoint("asked")
 """
     for number, (first, then) in enumerate([("store", "dbos"), ("dbos", "store")]):
-        folder = tmp_path / str(number)
-        with a_host_harness(folder, engine=first) as house:
+        directory = tmp_path / str(number)
+        with a_host_harness(directory, engine=first) as house:
             house.put("site")
             put(house, body)
             run_id = request_run(house)
             house.host.engine.run(run_id)
             assert run(house, run_id).waits_for == "asked"
-        with a_host_harness(folder, engine=then) as house:
+        with a_host_harness(directory, engine=then) as house:
             house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="!"))  # noqa: B023
             house.host.engine.run(run_id)
             assert run(house, run_id).state == "pending"
@@ -461,7 +461,7 @@ def build(ctx, given):
 @pytest.mark.req("T45")
 def test_no_run_starts_while_the_server_is_paused(house: HostHarness) -> None:
     """A restore pauses the server like this, so that an operator can check the state first."""
-    put(house, STEPS.format(body='note(folder, "b")'))
+    put(house, STEPS.format(body='note(directory, "b")'))
     house.store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
     run_id = request_run(house)
     house.host.engine.run(run_id)

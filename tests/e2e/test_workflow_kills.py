@@ -21,12 +21,12 @@ from rmctl import Context, Resource, Spec, condition_false, condition_true, reso
 
 
 class ReportSpec(Spec):
-    folder: str
+    directory: str
 
 
 @resource_manager("report", spec=ReportSpec)
 async def reconcile(ctx: Context, resource: Resource):
-    asked = {"folder": resource.spec.folder}
+    asked = {"directory": resource.spec.directory}
     run = await ctx.workflows.ensure(key="build:1", workflow="build", input=asked)
     if run.succeeded:
         return ctx.settled(conditions=[condition_true("Ready", "Built", str(run.result))])
@@ -37,36 +37,38 @@ async def reconcile(ctx: Context, resource: Resource):
 @pytest.fixture(params=["store", "dbos"])
 def fleet(request: pytest.FixtureRequest) -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
-        folder = Path(name)
-        (folder / ".rm" / "resource-managers").mkdir(parents=True)
-        (folder / ".rm" / "workflows").mkdir()
-        (folder / ".rm" / "resource-managers" / "report.resource_manager.py").write_text(REPORT)
-        (folder / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + SLOW)
-        (folder / "server.toml").write_text(
+        directory = Path(name)
+        (directory / ".rm" / "resource-managers").mkdir(parents=True)
+        (directory / ".rm" / "workflows").mkdir()
+        (directory / ".rm" / "resource-managers" / "report.resource_manager.py").write_text(REPORT)
+        (directory / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + SLOW)
+        (directory / "server.toml").write_text(
             f'[definitions]\nloadSeconds = 120\n[workflows]\nengine = "{request.param}"\n'
         )
-        started = Fleet(folder)
-        started.cwd = folder
-        started.environment |= {"XDG_CONFIG_HOME": str(folder / "config"), "PYTHONPATH": str(ROOT)}
+        started = Fleet(directory)
+        started.cwd = directory
+        started.environment |= {"XDG_CONFIG_HOME": str(directory / "config"), "PYTHONPATH": str(ROOT)}
         yield started
         started.end()
 
 
 @pytest.mark.req("T41", "T45", "CW9")
 def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(fleet: Fleet) -> None:
-    server = fleet.server("--config", str(fleet.folder / "server.toml"))
+    server = fleet.server("--config", str(fleet.directory / "server.toml"))
     document = {"apiVersion": "rmctl/v1", "kind": "report", "metadata": {"name": "r"}}
-    applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**document, "spec": {"folder": str(fleet.folder)}}))
+    applied = fleet.rmctl(
+        "apply", "-f", "-", stdin=json.dumps({**document, "spec": {"directory": str(fleet.directory)}})
+    )
     assert applied.code == 0, applied.err
-    pid = fleet.folder / "pid"
+    pid = fleet.directory / "pid"
     until(lambda: pid.exists() and pid.read_text())
     server.popen.send_signal(signal.SIGKILL)
     server.popen.wait()
     pid.unlink()
-    fleet.server("--config", str(fleet.folder / "server.toml"))
+    fleet.server("--config", str(fleet.directory / "server.toml"))
     until(lambda: pid.exists() and pid.read_text())
     os.kill(int(pid.read_text()), signal.SIGKILL)
-    (fleet.folder / "go").touch()
+    (fleet.directory / "go").touch()
     until(lambda: "waiting" in fleet.rmctl("runs").out)
     (listed,) = json.loads(fleet.rmctl("get", "runs", "-o", "json").out)["items"]
     assert (listed["state"], listed["waitsFor"], listed["attempt"]) == ("waiting", "approval", 1)
@@ -79,7 +81,7 @@ def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(flee
     assert resumed.code == 0, resumed.err
     assert fleet.rmctl("wait", "report/r", "--for=Ready", "--timeout", "300s").code == 0
     assert "report/r: fine" in fleet.rmctl("describe", "report/r").out
-    assert (fleet.folder / "seen").read_text().split() == ["a", "b"]
+    assert (fleet.directory / "seen").read_text().split() == ["a", "b"]
     assert fleet.rmctl("runs", "resume", listed["id"], "--reason", "again").code == 3
     forked = fleet.rmctl("runs", "fork", listed["id"], "--reason", "once more", "-o", "json")
     assert json.loads(forked.out)["attempt"] == 2
@@ -90,16 +92,16 @@ def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(flee
 HELD = """
 @workflow("build")
 def build(ctx, given):
-    folder = Path(given["folder"])
+    directory = Path(given["directory"])
     def hold(name):
-        if not (folder / name).exists():
-            (folder / "new").write_text(str(os.getppid()))
-            (folder / "new").rename(folder / name)
+        if not (directory / name).exists():
+            (directory / "new").write_text(str(os.getppid()))
+            (directory / "new").rename(directory / name)
             while True:
                 time.sleep(0.05)
     def work(name):
         hold(f"before-{name}")
-        note(folder, name)
+        note(directory, name)
         hold(f"after-{name}")
         return name
     return "".join(ctx.step(name, lambda name=name: work(name)) for name in "abc")
@@ -112,23 +114,25 @@ def build(ctx, given):
 )
 def test_a_run_survives_a_server_or_worker_kill_at_every_step(fleet: Fleet, victim: str) -> None:
     """With DBOS, the parent of a step's process is the worker."""
-    (fleet.folder / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + HELD)
-    server = fleet.server("--config", str(fleet.folder / "server.toml"))
+    (fleet.directory / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + HELD)
+    server = fleet.server("--config", str(fleet.directory / "server.toml"))
     document = {"apiVersion": "rmctl/v1", "kind": "report", "metadata": {"name": "r"}}
-    applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**document, "spec": {"folder": str(fleet.folder)}}))
+    applied = fleet.rmctl(
+        "apply", "-f", "-", stdin=json.dumps({**document, "spec": {"directory": str(fleet.directory)}})
+    )
     assert applied.code == 0, applied.err
     for name in "abc":
         for when in ("before", "after"):
-            held = fleet.folder / f"{when}-{name}"
+            held = fleet.directory / f"{when}-{name}"
             until(held.exists)
             if victim == "worker":
                 os.kill(int(held.read_text()), signal.SIGKILL)
             else:
                 server.popen.send_signal(signal.SIGKILL)
                 server.popen.wait()
-                server = fleet.server("--config", str(fleet.folder / "server.toml"))
+                server = fleet.server("--config", str(fleet.directory / "server.toml"))
     assert fleet.rmctl("wait", "report/r", "--for=Ready", "--timeout", "300s").code == 0
     (listed,) = json.loads(fleet.rmctl("get", "runs", "-o", "json").out)["items"]
     assert (listed["state"], listed["attempt"], listed["processes"]) == ("succeeded", 1, 7)
     assert [step["state"] for step in listed["steps"]] == ["done"] * 3
-    assert seen_in(fleet.folder) == list("aabbcc")
+    assert seen_in(fleet.directory) == list("aabbcc")

@@ -37,26 +37,26 @@ from tests.support.waiting import until
 STEPS = """
 @workflow("build")
 def build(ctx, given):
-    a = ctx.step("a", lambda: note(given["folder"], "a"))
+    a = ctx.step("a", lambda: note(given["directory"], "a"))
     parent = ctx.step("parent", os.getppid)
     return [a, parent]
 """
 ASKS = """
 @workflow("build")
 def build(ctx, given):
-    a = ctx.step("a", lambda: note(given["folder"], "a"))
+    a = ctx.step("a", lambda: note(given["directory"], "a"))
     return [a, ctx.checkpoint("asked")]
 """
 WAITS = """
 @workflow("build")
 def build(ctx, given):
-    folder = Path(given["folder"])
-    ctx.step("a", lambda: note(folder, "a"))
+    directory = Path(given["directory"])
+    ctx.step("a", lambda: note(directory, "a"))
     def wait():
-        (folder / "pid").write_text(str(os.getpid()))
-        while not (folder / "go").exists():
+        (directory / "pid").write_text(str(os.getpid()))
+        while not (directory / "go").exists():
             time.sleep(0.01)
-        return note(folder, "b")
+        return note(directory, "b")
     return ctx.step("b", wait)
 """
 
@@ -86,7 +86,7 @@ def end_worker(house: HostHarness) -> None:
 
 def query_dbos(house: HostHarness, statement: str) -> list[tuple[Any, ...]]:
     """Runs a statement against the DBOS database, and returns the rows."""
-    with closing(sqlite3.connect(house.folder / "data" / "workflows.db")) as file, file:
+    with closing(sqlite3.connect(house.directory / "data" / "workflows.db")) as file, file:
         return file.execute(statement).fetchall()
 
 
@@ -105,7 +105,7 @@ def test_a_run_does_not_attach_to_a_dbos_workflow_with_a_different_input(house: 
     put(house, STEPS)
     run_id = request_run(house)
     house.host.engine.run(run_id)
-    rewind_run(house, run_id, input=json.dumps({"folder": "/elsewhere"}))
+    rewind_run(house, run_id, input=json.dumps({"directory": "/elsewhere"}))
     house.host.engine.run(run_id)
     record = run(house, run_id)
     assert (record.state, record.error) == ("interrupted", "DBOS holds another input under this id")
@@ -162,22 +162,22 @@ def test_the_dbos_database_uses_wal_and_is_private_to_its_owner(house: HostHarne
     put(house, STEPS)
     house.host.engine.run(request_run(house))
     assert query_dbos(house, "PRAGMA journal_mode") == [("wal",)]
-    paths = sorted((house.folder / "data").glob("workflows.db*"))
+    paths = sorted((house.directory / "data").glob("workflows.db*"))
     assert len(paths) == 3
     assert {stat.S_IMODE(path.stat().st_mode) for path in paths} == {0o600}
 
 
 def test_the_data_directory_path_may_contain_url_metacharacters(tmp_path: Path) -> None:
-    folder = tmp_path / "w?d%2F#"
-    folder.mkdir()
-    with a_host_harness(folder, engine="dbos") as house:
+    directory = tmp_path / "w?d%2F#"
+    directory.mkdir()
+    with a_host_harness(directory, engine="dbos") as house:
         house.put("site")
         put(house, STEPS)
         run_id = request_run(house)
         house.host.engine.run(run_id)
         assert run(house, run_id).state == "succeeded"
         assert list(statuses(house)) == [run_id]
-    assert list(tmp_path.iterdir()) == [folder]
+    assert list(tmp_path.iterdir()) == [directory]
 
 
 @pytest.mark.req("T45")
@@ -189,7 +189,7 @@ def test_a_worker_stopped_mid_run_records_no_failure(house: HostHarness) -> None
     thread.join()
     assert statuses(house) == {run_id: "CANCELLED"}
     assert worker(house).process.exit_description().startswith("the runner exited with 0")
-    (house.folder / "go").touch()
+    (house.directory / "go").touch()
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).epoch, seen(house)) == ("succeeded", 2, ["a", "b"])
 
@@ -202,7 +202,7 @@ def test_a_dead_workers_runner_exits_before_the_next_one_starts(house: HostHarne
     os.kill(worker(house).process.pid, signal.SIGKILL)
     thread.join()
     assert statuses(house) == {run_id: "PENDING"}
-    (house.folder / "go").touch()
+    (house.directory / "go").touch()
     house.host.engine.run(run_id)
     assert has_exited(runner)
     assert (run(house, run_id).state, run(house, run_id).epoch) == ("succeeded", 2)
@@ -218,7 +218,7 @@ def test_a_hung_worker_is_killed_and_replaced(house: HostHarness, monkeypatch: p
     monkeypatch.setattr(dbos_engine, "PING_SECONDS", 0.05)
     thread.join()
     monkeypatch.undo()
-    (house.folder / "go").touch()
+    (house.directory / "go").touch()
     house.host.engine.run(run_id)
     assert has_exited(hung)
     assert has_exited(runner)
@@ -261,7 +261,7 @@ def test_all_runs_share_one_worker_with_no_network_connections(house: HostHarnes
 
 def request_another_run(house: HostHarness, key: str = "again") -> str:
     owner = house.get(Ref("site", "s", "default"))
-    request = RunRequest(key, "build", {"folder": str(house.folder)})
+    request = RunRequest(key, "build", {"directory": str(house.directory)})
     return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
@@ -280,7 +280,7 @@ def test_a_run_whose_dbos_database_is_lost_waits_for_an_operator(house: HostHarn
     run_id = request_run(house)
     house.host.engine.run(run_id)
     end_worker(house)
-    for path in (house.folder / "data").glob("workflows.db*"):
+    for path in (house.directory / "data").glob("workflows.db*"):
         path.unlink()
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     house.host.engine.run(run_id)
@@ -301,7 +301,7 @@ def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: Hos
     put(
         house,
         ASKS.replace(
-            'ctx.checkpoint("asked")', 'ctx.checkpoint("asked"), ctx.step("c", lambda: note(given["folder"], "c"))'
+            'ctx.checkpoint("asked")', 'ctx.checkpoint("asked"), ctx.step("c", lambda: note(given["directory"], "c"))'
         ),
     )
     run_id = request_run(house)
@@ -312,9 +312,9 @@ def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: Hos
     assert seen(house) == ["a", "c"]
     end_worker(house)
     house.store.close()
-    data = house.folder / "data"
+    data = house.directory / "data"
     restore.restore(tmp_path / "backup.db", data, by="me", now=house.environment.now(), replace=True)
-    with a_host_harness(house.folder, engine="dbos") as restored:
+    with a_host_harness(house.directory, engine="dbos") as restored:
         assert run(restored, run_id).state == "waiting"
         restored.store.write(pauses.resume_effects)
         restored.store.write(lambda tx: workflow_steps.resolve(tx, run(restored, run_id), happened=True, result="yes"))
@@ -337,7 +337,7 @@ def test_the_next_worker_prunes_runs_that_were_deleted_from_the_store(house: Hos
 def test_a_run_reports_why_its_worker_fails_to_start(house: HostHarness) -> None:
     put(house, STEPS)
     run_id = request_run(house)
-    file = house.folder / "data" / "workflows.db"
+    file = house.directory / "data" / "workflows.db"
     file.write_bytes(b"no database" * 1000)
     thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
     thread.start()
@@ -359,6 +359,6 @@ def test_settings_reject_an_engine_that_is_not_installed(monkeypatch: pytest.Mon
 
 def test_a_worker_without_dbos_names_the_missing_extra(house: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dbos_engine, "find_spec", lambda _name: None)
-    data = house.folder / "data"
+    data = house.directory / "data"
     with pytest.raises(InvalidDefinition, match=r"rmctl-fleet\[workflows\]"):
         dbos_engine.WorkerHandle(house.store, data / "workflows.db", house.host._pool.limits, data / "runners")

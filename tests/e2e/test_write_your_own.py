@@ -28,7 +28,7 @@ def fleet() -> Iterator[Fleet]:
 
 
 def definition(fleet: Fleet) -> Path:
-    return fleet.folder / ".rm" / "resource-managers" / "note.resource_manager.py"
+    return fleet.directory / ".rm" / "resource-managers" / "note.resource_manager.py"
 
 
 @pytest.mark.req("T47", "T54")
@@ -41,16 +41,16 @@ def test_a_kind_is_written_run_changed_broken_and_fixed(fleet: Fleet) -> None:
     assert (again.code, "already exists" in again.err) == (2, True)
     fleet.server()
     second = fleet.rmctl("server")
-    assert (second.code, "stop it with `rmctl server stop`, or choose another folder" in second.err) == (5, True)
+    assert (second.code, "stop it with `rmctl server stop`, or choose another directory" in second.err) == (5, True)
     applied = fleet.rmctl("apply", "-f", "note.yaml", "--wait", "--timeout", "300s")
-    assert (applied.code, (fleet.folder / "one.txt").read_text()) == (0, "hello")
-    manifest = fleet.folder / "note.yaml"
+    assert (applied.code, (fleet.directory / "one.txt").read_text()) == (0, "hello")
+    manifest = fleet.directory / "note.yaml"
     manifest.write_text(manifest.read_text().replace("text: hello", "text: goodbye"))
     assert fleet.rmctl("apply", "-f", "note.yaml", "--wait", "--timeout", "300s").code == 0
-    assert (fleet.folder / "one.txt").read_text() == "goodbye"
-    (fleet.folder / "one.txt").unlink()
-    until(lambda: (fleet.folder / "one.txt").exists() and (fleet.folder / "one.txt").read_text())
-    assert (fleet.folder / "one.txt").read_text() == "goodbye"
+    assert (fleet.directory / "one.txt").read_text() == "goodbye"
+    (fleet.directory / "one.txt").unlink()
+    until(lambda: (fleet.directory / "one.txt").exists() and (fleet.directory / "one.txt").read_text())
+    assert (fleet.directory / "one.txt").read_text() == "goodbye"
     original = definition(fleet).read_text()
     definition(fleet).write_text(original.replace("len(text)", "len(txt)"))
     problem = "NameError: name 'txt' is not defined (note.resource_manager.py:"
@@ -58,20 +58,20 @@ def test_a_kind_is_written_run_changed_broken_and_fixed(fleet: Fleet) -> None:
     definition(fleet).write_text(original)
     assert fleet.rmctl("wait", "note/one", "--for=Ready", "--timeout", "300s").code == 0
     deleted = fleet.rmctl("delete", "note/one", "--timeout", "300s")
-    assert (deleted.code, (fleet.folder / "one.txt").exists()) == (0, False)
+    assert (deleted.code, (fleet.directory / "one.txt").exists()) == (0, False)
 
 
 def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:
     fleet.rmctl("init", "resource-manager", "note")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests"]
     passing = subprocess.run(
-        command, cwd=fleet.folder, env=fleet.environment, capture_output=True, text=True, check=False
+        command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
     )
     assert passing.returncode == 0, passing.stdout
     path = definition(fleet)
     path.write_text(path.read_text().replace("observe=as_asked", "observe=lambda: None"))
     failing = subprocess.run(
-        command, cwd=fleet.folder, env=fleet.environment, capture_output=True, text=True, check=False
+        command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
     )
     assert "test_a_crash_after_a_write_does_not_repeat_it" in failing.stdout
     assert failing.returncode == 1
@@ -85,7 +85,7 @@ def test_a_kind_runs_in_the_dev_terminal_and_then_returns_to_the_server(fleet: F
     fleet.server()
     bench = subprocess.Popen(
         [*COMMAND, "server", "--dev", "note"],
-        cwd=fleet.folder,
+        cwd=fleet.directory,
         env={**fleet.environment, "PYTHONUNBUFFERED": "1", "HERE": "alone"},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -107,10 +107,10 @@ def test_a_kind_runs_in_the_dev_terminal_and_then_returns_to_the_server(fleet: F
     finally:
         bench.kill()
         bench.communicate()
-    manifest = fleet.folder / "note.yaml"
+    manifest = fleet.directory / "note.yaml"
     manifest.write_text(manifest.read_text().replace("text: hello", "text: goodbye"))
     assert fleet.rmctl("apply", "-f", "note.yaml", "--wait", "--timeout", "300s").code == 0
-    assert (fleet.folder / "one.txt").read_text() == "goodbye"
+    assert (fleet.directory / "one.txt").read_text() == "goodbye"
 
 
 @pytest.mark.parametrize(
@@ -126,4 +126,4 @@ def test_an_unknown_reserved_or_invalid_kind_name_is_rejected(fleet: Fleet, word
     rejected = fleet.rmctl(*words)
     assert rejected.code == 2
     assert told in rejected.err
-    assert list(fleet.folder.iterdir()) == []
+    assert list(fleet.directory.iterdir()) == []

@@ -14,11 +14,11 @@ def main(states: int, seed: int) -> int:
     """Returns 0 if synchronous=FULL loses nothing and synchronous=NORMAL loses something, else 1."""
     start = time.perf_counter()
     surveys = {}
-    with tempfile.TemporaryDirectory(prefix="rmctl-powerloss-") as folder:
+    with tempfile.TemporaryDirectory(prefix="rmctl-powerloss-") as directory:
         for synchronous in ("FULL", "NORMAL"):
-            traced = trace(Path(folder), synchronous)
+            traced = trace(Path(directory), synchronous)
             syncs = sum(event.type == "S" for event in traced)
-            survey = surveys[synchronous] = explore(traced, states, seed, Path(folder) / "state")
+            survey = surveys[synchronous] = explore(traced, states, seed, Path(directory) / "state")
             print(f"synchronous={synchronous}: {len(traced)} events, {syncs} syncs, {survey}", flush=True)
     print(f"seed {seed}, {time.perf_counter() - start:.0f} s")
     return int(set(surveys["FULL"].outcomes) != {"whole"} or not surveys["NORMAL"].outcomes["lost"])

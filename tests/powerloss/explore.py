@@ -38,23 +38,23 @@ class Survey:
         return f"{self.states} states: {counts}; at most {self.max_lost} acknowledged commits lost"
 
 
-def trace(folder: Path, synchronous: str) -> list[Event]:
+def trace(directory: Path, synchronous: str) -> list[Event]:
     """Runs the store under the tracer. Raises RuntimeError if there is no C compiler."""
     if shutil.which("cc") is None:
         raise RuntimeError("no C compiler for the tracer: install gcc and libc6-dev")
-    library = folder / "trace.so"
+    library = directory / "trace.so"
     compiler = ["cc", "-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o", str(library), str(HERE / "trace.c"), "-ldl"]
     subprocess.run(compiler, check=True)
-    data = folder / f"data-{synchronous}"
+    data = directory / f"data-{synchronous}"
     data.mkdir()
-    into = folder / f"trace-{synchronous}"
+    into = directory / f"trace-{synchronous}"
     environment = os.environ | {"LD_PRELOAD": str(library), "TRACE_BELOW": str(data), "TRACE_INTO": str(into)}
     command = [sys.executable, "-m", "tests.powerloss.run", str(data), synchronous]
     subprocess.run(command, cwd=ROOT, env=environment, check=True)
     return list(events(into.read_bytes()))
 
 
-def explore(traced: list[Event], states: int, seed: int, folder: Path) -> Survey:
+def explore(traced: list[Event], states: int, seed: int, directory: Path) -> Survey:
     """Simulates power losses at random points in the trace."""
     random = Random(seed)
     at = Counter(random.randrange(len(traced)) for _ in range(states))
@@ -65,10 +65,10 @@ def explore(traced: list[Event], states: int, seed: int, folder: Path) -> Survey
         else:
             disk.apply(event)
         for _ in range(at[number]):
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir()
-            disk.lose(random.choice(FATES), random, folder)
-            _check(folder / "state.db", acknowledged, survey)
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.mkdir()
+            disk.lose(random.choice(FATES), random, directory)
+            _check(directory / "state.db", acknowledged, survey)
     return survey
 
 
@@ -87,9 +87,9 @@ def _check(path: Path, acknowledged: set[str], survey: Survey) -> None:
     survey.outcomes["lost" if lost else "whole"] += 1
 
 
-def _names_by_store(folder: Path) -> set[str]:
+def _names_by_store(directory: Path) -> set[str]:
     """Reads resource names through the store, which also verifies checksums and finishes schema migrations."""
-    store = Store.open(folder, Threads(), WATCHES)
+    store = Store.open(directory, Threads(), WATCHES)
     try:
         with store.read() as tx:
             return {bundle.name for bundle in resources.list_all(tx, "bundle")}

@@ -23,10 +23,10 @@ WRITERS = 3
 WRITES_PER_WRITER = 12
 
 
-def main(folder: Path, synchronous: str) -> None:
-    store = Store.open(folder, Threads(), WATCHES, synchronous=synchronous)
+def main(directory: Path, synchronous: str) -> None:
+    store = Store.open(directory, Threads(), WATCHES, synchronous=synchronous)
     store.write(_checkpoint_often)
-    ack_log = os.open(folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    ack_log = os.open(directory / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     writers = [threading.Thread(target=_write, args=(store, ack_log, number)) for number in range(WRITERS)]
     for writer in writers:
         writer.start()

@@ -56,7 +56,7 @@ class NotifyingFacts(AgentFacts):
     """Notifies the tests after every write."""
 
     def __init__(self, store: Store, connections: Connections, notify: Callable[[], None]) -> None:
-        super().__init__(store, lambda node, folder: connections.notify(node, forget_command(folder)))
+        super().__init__(store, lambda node, directory: connections.notify(node, forget_command(directory)))
         self._notify = notify
         self.arrivals: Counter[str] = Counter()
         self.beats = 0
@@ -116,10 +116,10 @@ class AgentProcess:
 
 
 class World:
-    def __init__(self, folder: Path, store: Store, heartbeat_seconds: float) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, store: Store, heartbeat_seconds: float) -> None:
+        self.directory = directory
         self.store = store
-        self.socket = f"unix:{folder}/agents.sock"
+        self.socket = f"unix:{directory}/agents.sock"
         self.connections = Connections()
         self.heartbeat_seconds = heartbeat_seconds
         self._loop = asyncio.get_running_loop()
@@ -135,11 +135,11 @@ class World:
         self.facts = NotifyingFacts(self.store, self.connections, lambda: self._loop.call_soon_threadsafe(self._notify))
         self.service = AgentService(self.facts, self.connections, heartbeat_seconds=self.heartbeat_seconds)
         self._opened += 1
-        path = self.folder / f"agents-{self._opened}.sock"
+        path = self.directory / f"agents-{self._opened}.sock"
         await self.service.start([f"unix:{path}"])
-        link = self.folder / "agents.new"
+        link = self.directory / "agents.new"
         link.symlink_to(path)
-        link.rename(self.folder / "agents.sock")
+        link.rename(self.directory / "agents.sock")
 
     async def stop_serving(self) -> None:
         """Stop serving agents."""
@@ -175,11 +175,11 @@ class World:
 
     async def agent(self, name: str = "node-a", *, wait: bool = True, first: str = "", **settings: Any) -> AgentProcess:
         """Start an agent in the node's data directory, and wait for it to connect. `first` is Python setup code."""
-        data = self.folder / name
+        data = self.directory / name
         if not data.exists() and "token" not in settings:
             settings["token"] = self.join_token(name)
         merged = {"node": name, "server": self.socket, "data": str(data), "capacity": 4.0} | settings
-        output = self.folder / f"{name}.out"
+        output = self.directory / f"{name}.out"
         before = self.facts.arrivals[name]
         agent = AgentProcess(await to_thread.run_sync(_run, merged, output, first), data, output)
         self._agents.append(agent)
@@ -287,7 +287,7 @@ class World:
 
     def shim(self, job: StartJob, node: str = "node-a") -> int:
         """The pid of the instance's shim."""
-        return int(json.loads((self.folder / node / "instances" / job.instance / "shim.json").read_text())["pid"])
+        return int(json.loads((self.directory / node / "instances" / job.instance / "shim.json").read_text())["pid"])
 
     def move_on(self, job: StartJob, instance: str) -> None:
         """Make a different instance the job's current one, as the job controller does."""
@@ -311,7 +311,7 @@ class World:
 
     def work(self, job: StartJob, node: str = "node-a") -> Path:
         """Return the job's working directory on its node."""
-        return self.folder / node / "jobs" / job.job
+        return self.directory / node / "jobs" / job.job
 
 
 def _run(settings: dict[str, Any], output: Path, first: str) -> subprocess.Popen[bytes]:
@@ -347,10 +347,10 @@ async def gone(pid: int) -> None:
 
 
 @contextlib.asynccontextmanager
-async def a_world(folder: Path, *, heartbeat_seconds: float = 5.0, **pool: Any) -> AsyncIterator[World]:
-    store = Store.open(folder / "store", Threads(), WATCHES)
+async def a_world(directory: Path, *, heartbeat_seconds: float = 5.0, **pool: Any) -> AsyncIterator[World]:
+    store = Store.open(directory / "store", Threads(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool(**pool)))
-    world = World(folder, store, heartbeat_seconds)
+    world = World(directory, store, heartbeat_seconds)
     await world.open()
     try:
         yield world

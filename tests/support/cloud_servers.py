@@ -14,9 +14,9 @@ from tests.support.fleet import Fleet, a_fleet
 @contextmanager
 def server_of(site: Site) -> Iterator[Fleet]:
     with a_fleet() as fleet, served(site) as endpoint:
-        table = _aws(fleet.folder) if isinstance(site, Ec2) else _oci(fleet.folder)
-        settings = fleet.folder / "server.toml"
-        settings.write_text(f'agentAddress = "unix:{fleet.folder}/agents.sock"\n\n{table}endpoint = "{endpoint}"\n')
+        table = _aws(fleet.directory) if isinstance(site, Ec2) else _oci(fleet.directory)
+        settings = fleet.directory / "server.toml"
+        settings.write_text(f'agentAddress = "unix:{fleet.directory}/agents.sock"\n\n{table}endpoint = "{endpoint}"\n')
         fleet.server("--config", str(settings))
         yield fleet
 

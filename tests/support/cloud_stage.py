@@ -60,7 +60,7 @@ class CloudStage:
     """`launch` and `terminate` record an effect; `attempt` applies the due effects as the server would."""
 
     def __init__(
-        self, kind: str, folder: Path, clock: SeededClock, world: CloudWorld, site: Site | None, cloud: Any
+        self, kind: str, directory: Path, clock: SeededClock, world: CloudWorld, site: Site | None, cloud: Any
     ) -> None:
         self.kind = kind
         self.provider = "aws" if kind == "simulated" else kind
@@ -69,7 +69,7 @@ class CloudStage:
         self.site = site
         self.region = REGIONS[kind]
         self._cloud = cloud
-        self.store = Store.open(folder, clock, WATCHES)
+        self.store = Store.open(directory, clock, WATCHES)
         self._fleet = Fleet(self.store)
         self._fleet.hydrate()
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
@@ -144,8 +144,8 @@ class SiteProxy:
 class Clouds:
     """Loopback servers and SDK clients, shared between tests because clients are slow to build."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self._credentials = folder / "credentials"
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self._credentials = directory / "credentials"
         keys = f"aws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET_KEY}\n"
         self._credentials.write_text(f"[tests]\n{keys}")
         self.proxies = {"aws": SiteProxy(), "oci": SiteProxy()}
@@ -175,13 +175,13 @@ class Clouds:
 
 
 @contextmanager
-def clouds_in(folder: Path) -> Iterator[Clouds]:
+def clouds_in(directory: Path) -> Iterator[Clouds]:
     with ExitStack() as stack:
-        yield Clouds(folder, stack)
+        yield Clouds(directory, stack)
 
 
 @contextmanager
-def cloud_stage(kind: str, folder: Path, clouds: Clouds | None = None) -> Iterator[CloudStage]:
+def cloud_stage(kind: str, directory: Path, clouds: Clouds | None = None) -> Iterator[CloudStage]:
     clock = SeededClock()
     if kind == "simulated":
         world, site = CloudWorld(clock), None
@@ -190,7 +190,7 @@ def cloud_stage(kind: str, folder: Path, clouds: Clouds | None = None) -> Iterat
         assert clouds is not None
         site = clouds.proxies[kind].site = Ec2(clock) if kind == "aws" else OciSite(clock)
         world, make = site.world, partial(clouds.client, kind)
-    stage = CloudStage(kind, folder / kind, clock, world, site, make)
+    stage = CloudStage(kind, directory / kind, clock, world, site, make)
     yield stage
     stage.store.close()
 

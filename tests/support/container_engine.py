@@ -36,15 +36,15 @@ cgroup_manager = "cgroupfs"
 events_logger = "file"
 exit_command_delay = 1
 lock_type = "file"
-tmp_dir = "{folder}/state"
+tmp_dir = "{directory}/state"
 [network]
-network_config_dir = "{folder}/networks"
+network_config_dir = "{directory}/networks"
 """
 STORAGE = """\
 [storage]
 driver = "vfs"
-graphroot = "{folder}/graph"
-runroot = "{folder}/run"
+graphroot = "{directory}/graph"
+runroot = "{directory}/run"
 """
 INSECURE = '[[registry]]\nlocation = "{registry}"\ninsecure = true\n'
 
@@ -52,24 +52,24 @@ INSECURE = '[[registry]]\nlocation = "{registry}"\ninsecure = true\n'
 class Site:
     """`socket` is the engine's socket. `registry` allows anonymous access; `private` requires a login."""
 
-    def __init__(self, folder: Path, registry: Registry, private: Registry) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, registry: Registry, private: Registry) -> None:
+        self.directory = directory
         self._registry = registry
         self.registry = registry.address
         self.private = private.address
-        self.socket = folder / "engine.sock"
-        self.login = folder / "logins"
+        self.socket = directory / "engine.sock"
+        self.login = directory / "logins"
         """The directory to use as DOCKER_CONFIG."""
         self.environment = {
             **os.environ,
-            "CONTAINERS_CONF": self._file("containers.conf", ENGINE.format(folder=folder)),
-            "CONTAINERS_STORAGE_CONF": self._file("storage.conf", STORAGE.format(folder=folder)),
+            "CONTAINERS_CONF": self._file("containers.conf", ENGINE.format(directory=directory)),
+            "CONTAINERS_STORAGE_CONF": self._file("storage.conf", STORAGE.format(directory=directory)),
             "CONTAINERS_REGISTRIES_CONF": self._file(
                 "registries.conf",
                 "".join(INSECURE.format(registry=address) for address in (self.registry, self.private)),
             ),
             "REGISTRY_AUTH_FILE": self._file("auth.json", "{}"),
-            "TMPDIR": str(folder),
+            "TMPDIR": str(directory),
         }
 
     def push(self, reference: str, content: bytes = b"") -> None:
@@ -133,20 +133,22 @@ class Site:
             self._registry.process.send_signal(signal.SIGCONT)
 
     @contextmanager
-    def on_small_disk(self, folder: Path) -> Iterator[Path]:
+    def on_small_disk(self, directory: Path) -> Iterator[Path]:
         """Start a second engine with 10 MB of image storage, and yield its socket."""
-        folder.mkdir()
-        socket_path = folder.with_suffix(".sock")
-        storage = self._file("small.conf", STORAGE.format(folder=folder))
-        environment = {**self.environment, "CONTAINERS_STORAGE_CONF": storage, "TMPDIR": str(folder)}
-        mount = f"mount -t tmpfs -o size=10m tmpfs {folder} && exec podman system service --time 0 unix://{socket_path}"
-        with _running(["unshare", "-m", "sh", "-c", mount], environment, self.folder / "small.log") as process:
+        directory.mkdir()
+        socket_path = directory.with_suffix(".sock")
+        storage = self._file("small.conf", STORAGE.format(directory=directory))
+        environment = {**self.environment, "CONTAINERS_STORAGE_CONF": storage, "TMPDIR": str(directory)}
+        mount = (
+            f"mount -t tmpfs -o size=10m tmpfs {directory} && exec podman system service --time 0 unix://{socket_path}"
+        )
+        with _running(["unshare", "-m", "sh", "-c", mount], environment, self.directory / "small.log") as process:
             _wait_for(process, lambda: _list_images(socket_path), EngineUnreachable)
             yield socket_path
 
     def _file(self, name: str, text: str) -> str:
-        (self.folder / name).write_text(text)
-        return str(self.folder / name)
+        (self.directory / name).write_text(text)
+        return str(self.directory / name)
 
 
 class Registry(NamedTuple):
@@ -156,9 +158,9 @@ class Registry(NamedTuple):
 
 
 @contextmanager
-def an_engine(folder: Path) -> Iterator[Site]:
-    with _registry(folder / "open") as registry, _registry(folder / "private", login=True) as private:
-        site = Site(folder, registry, private)
+def an_engine(directory: Path) -> Iterator[Site]:
+    with _registry(directory / "open") as registry, _registry(directory / "private", login=True) as private:
+        site = Site(directory, registry, private)
         with running_engine(site, site.socket):
             yield site
 
@@ -177,27 +179,27 @@ def running_engine(
         command = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(command)}"]
     if isolate_network:
         command = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(command)}"]
-    with _running(command, site.environment, site.folder / "engine.log") as process:
+    with _running(command, site.environment, site.directory / "engine.log") as process:
         _wait_for(process, lambda: _list_images(path), EngineUnreachable)
         yield process
 
 
 @contextmanager
-def _registry(folder: Path, *, login: bool = False) -> Iterator[Registry]:
-    folder.mkdir()
+def _registry(directory: Path, *, login: bool = False) -> Iterator[Registry]:
+    directory.mkdir()
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         host, port = free.getsockname()
     settings: dict[str, Any] = {
         "version": 0.1,
-        "storage": {"filesystem": {"rootdirectory": str(folder / "images")}},
+        "storage": {"filesystem": {"rootdirectory": str(directory / "images")}},
         "http": {"addr": f"{host}:{port}"},
     }
     if login:
-        (folder / "users").write_text(HTPASSWD)
-        settings["auth"] = {"htpasswd": {"realm": "test", "path": str(folder / "users")}}
-    (folder / "settings.yml").write_text(json.dumps(settings))
-    command, log = ["docker-registry", "serve", str(folder / "settings.yml")], folder / "log"
+        (directory / "users").write_text(HTPASSWD)
+        settings["auth"] = {"htpasswd": {"realm": "test", "path": str(directory / "users")}}
+    (directory / "settings.yml").write_text(json.dumps(settings))
+    command, log = ["docker-registry", "serve", str(directory / "settings.yml")], directory / "log"
     with _running(command, dict(os.environ), log) as process:
         _wait_for(process, lambda: socket.create_connection((host, port)).close(), OSError)
         yield Registry(f"{host}:{port}", process, log)

@@ -27,7 +27,7 @@ from pathlib import Path
 from rmctl import Spec, Status, condition_true, resource_manager
 
 class TheSpec(Spec):
-    folder: str = ""
+    directory: str = ""
     size: int = 1
 
 class TheStatus(Status):
@@ -50,23 +50,23 @@ class HostHarness:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         limits: RunnerLimits | None = None,
         engine: str = "store",
         projects: Mapping[str, Path] | None = None,
     ) -> None:
-        self.folder = folder
-        self.files = folder / "rm" / "resource-managers"
-        self.workflows = folder / "rm" / "workflows"
+        self.directory = directory
+        self.files = directory / "rm" / "resource-managers"
+        self.workflows = directory / "rm" / "workflows"
         self.workflows.mkdir(parents=True, exist_ok=True)
         self.files.mkdir(parents=True, exist_ok=True)
         self.environment = Threads()
-        self.store = open_store(folder / "data", self.environment)
+        self.store = open_store(directory / "data", self.environment)
         self.host = DefinitionHost(
             self.store,
             self.environment,
-            SearchPath(folder / "rm", projects or {}),
+            SearchPath(directory / "rm", projects or {}),
             limits or RunnerLimits(load_seconds=60, grace_seconds=0.5),
             engine=engine,
         )
@@ -127,13 +127,13 @@ class HostHarness:
 
 @contextmanager
 def a_host_harness(
-    folder: Path,
+    directory: Path,
     *,
     limits: RunnerLimits | None = None,
     engine: str = "store",
     projects: Mapping[str, Path] | None = None,
 ) -> Iterator[HostHarness]:
-    house = HostHarness(folder, limits=limits, engine=engine, projects=projects)
+    house = HostHarness(directory, limits=limits, engine=engine, projects=projects)
     try:
         yield house
     finally:
@@ -155,6 +155,6 @@ def run_until_second_step(house: HostHarness, run_id: str) -> tuple[threading.Th
     """Start a run and wait until it is in its second step. Returns its thread and the runner's pid."""
     thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
     thread.start()
-    pid = house.folder / "pid"
+    pid = house.directory / "pid"
     until(lambda: pid.exists() and pid.read_text())
     return thread, int(pid.read_text())

@@ -70,7 +70,7 @@ def run_once(*flags: str, command: Sequence[str] = COMMAND) -> tuple[int, str, s
         data = f"{directory}/demo"
         argv = [*command, "demo", "--once", *flags, "--data", data]
         result = subprocess.run(argv, capture_output=True, text=True, check=False)
-    return result.returncode, normalized(result.stdout.replace(data, "FOLDER")), result.stderr
+    return result.returncode, normalized(result.stdout.replace(data, "DIRECTORY")), result.stderr
 
 
 def normalized(text: str) -> str:

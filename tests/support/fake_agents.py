@@ -43,9 +43,9 @@ def prepare(store: Store, names: list[str], pool: str = "default") -> None:
     store.write(write)
 
 
-def prepare_folder(folder, names: list[str]) -> None:
+def prepare_directory(directory, names: list[str]) -> None:
     """Like `prepare`, for the data directory of a stopped server."""
-    store = Store.open(folder, Threads(), WATCHES, synchronous="OFF")
+    store = Store.open(directory, Threads(), WATCHES, synchronous="OFF")
     try:
         prepare(store, names)
     finally:

@@ -146,9 +146,9 @@ def _absolute_path(path: str) -> str:
 
 
 @contextmanager
-def serving(folder: Path) -> Iterator[FakeApi]:
-    """Run a fake server on a socket in `folder`."""
-    api = FakeApi(folder / "api.sock")
+def serving(directory: Path) -> Iterator[FakeApi]:
+    """Run a fake server on a socket in `directory`."""
+    api = FakeApi(directory / "api.sock")
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"

@@ -18,7 +18,7 @@ from rmctl.agent.server.connection import OPTIONS, reconnect_delays
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.cli.client import paths
-from rmctl.cli.client.address import data_folder
+from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
 from rmctl.cli.flags import Flags
 
@@ -28,7 +28,7 @@ RNG = random.Random(7)
 def options(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.support.fake_fleet", description=__doc__)
     add = parser.add_argument
-    add("--server", default=f"unix:{data_folder().absolute()}/agents.sock", help="the server's agent endpoint")
+    add("--server", default=f"unix:{data_directory().absolute()}/agents.sock", help="the server's agent endpoint")
     add("--count", type=int, default=10, help="number of nodes")
     add("--prefix", default="fake", help="node name prefix: PREFIX-0, PREFIX-1, …")
     add("--pool", default="default")

@@ -32,7 +32,7 @@ class Worker:
         self.manner = manner
         self.starts = 0
         self.instances: dict[str, wire.Instance] = {}
-        self._folders: dict[str, wire.JobFolder] = {}
+        self._directories: dict[str, wire.JobFolder] = {}
         self._milli = int(vcpu * 1000)
         self._reports = 0
         self._up: asyncio.Queue[wire.Up] = asyncio.Queue()
@@ -48,14 +48,14 @@ class Worker:
             inventory=inventory,
             instances=self.instances.values(),
             report_seq=self._reports,
-            kept=self._folders.values(),
+            kept=self._directories.values(),
         )
 
     def inherit(self, project: str, instance: wire.Instance) -> None:
         """Adopt an instance that was started by an earlier server."""
         self.starts += 1
         self.instances[instance.instance_id] = instance
-        self._folders[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
+        self._directories[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
 
     def send(self, up: wire.Up) -> None:
         self._up.put_nowait(up)
@@ -78,7 +78,7 @@ class Worker:
         if self.manner == "refuses":
             self.send(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=REJECTION_CODE)))
             return
-        self._folders[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
+        self._directories[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
         now = time.time()
         instance = wire.Instance(
             job_uid=start.job_uid,

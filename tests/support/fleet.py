@@ -44,10 +44,10 @@ class Fleet:
     `command` invokes rmctl. By default it runs this source tree, and forks its processes where possible.
     """
 
-    def __init__(self, folder: Path, command: Sequence[str] = COMMAND) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, command: Sequence[str] = COMMAND) -> None:
+        self.directory = directory
         self._command = command
-        self.environment = {**os.environ, "RM_DATA": str(folder), "RMCTL_CONFIG": str(folder / "none.toml")}
+        self.environment = {**os.environ, "RM_DATA": str(directory), "RMCTL_CONFIG": str(directory / "none.toml")}
         self.environment.pop("RMCTL_SERVER", None)
         self.nodes: list[str] = []
         self.agents: dict[str, Process] = {}
@@ -110,7 +110,7 @@ class Fleet:
 
     def _start(self, *args: str) -> Process:
         """Start a process, and wait until it prints that it is ready."""
-        with (self.folder / f"{args[0]}.log").open("a") as log, Path(os.devnull).open() as devnull:
+        with (self.directory / f"{args[0]}.log").open("a") as log, Path(os.devnull).open() as devnull:
             popen = self._spawn(args, devnull, log)
         self._processes.append(popen)
         assert popen.stdout is not None
@@ -123,14 +123,14 @@ class Fleet:
             if popen.stdout is not None:
                 popen.stdout.close()
         for name in self.nodes:
-            stop_all(self.folder / "agents" / name, grace=0)
+            stop_all(self.directory / "agents" / name, grace=0)
 
 
 @contextmanager
 def a_fleet(command: Sequence[str] = COMMAND) -> Iterator[Fleet]:
     """The directory has a short path, because socket paths are limited to 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder:
-        fleet = Fleet(Path(folder), command)
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory:
+        fleet = Fleet(Path(directory), command)
         try:
             yield fleet
         finally:

@@ -17,10 +17,10 @@ BLOCK = b"x" * 4096
 class Disk:
     """A small tmpfs. `fill` uses up all free space, and `free` releases it."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SIZE},mode=700", "tmpfs", str(folder)], check=True)
-        self._filler = folder / "filler"
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SIZE},mode=700", "tmpfs", str(directory)], check=True)
+        self._filler = directory / "filler"
 
     def fill(self) -> None:
         with self._filler.open("wb", buffering=0) as file:
@@ -41,10 +41,10 @@ def bundle(name: str) -> str:
     return json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": spec})
 
 
-def main(folder: Path) -> dict[str, Any]:
-    disk = Disk(folder / "data")
-    fleet = Fleet(folder)
-    fleet.environment["RM_DATA"] = str(folder / "data")
+def main(directory: Path) -> dict[str, Any]:
+    disk = Disk(directory / "data")
+    fleet = Fleet(directory)
+    fleet.environment["RM_DATA"] = str(directory / "data")
     try:
         return _run_scenario(fleet, disk)
     finally:
@@ -54,7 +54,7 @@ def main(folder: Path) -> dict[str, Any]:
 def _run_scenario(fleet: Fleet, disk: Disk) -> dict[str, Any]:
     results: dict[str, Any] = {}
     server = fleet.server()
-    fleet.agent("n1", "--data", str(fleet.folder / "agents" / "n1"))
+    fleet.agent("n1", "--data", str(fleet.directory / "agents" / "n1"))
     results["before"] = _apply(fleet, "before")
     disk.fill()
     rejected = _apply_until_rejected(fleet)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from rmctl.agent.jobs import logs
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.launch import Launched, launch
 from tests.support.full_disk import Disk
 from tests.support.waiting import until
@@ -29,25 +29,25 @@ say("after")
 """
 
 
-def main(folder: Path) -> dict[str, object]:
-    disk = Disk(folder / "disk")
-    instance = InstanceDirectory(folder / "i-1")
+def main(directory: Path) -> dict[str, object]:
+    disk = Disk(directory / "disk")
+    instance = InstanceDirectory(directory / "i-1")
     instance.create({})
     facts = {"uid": "u", "instance": "i-1", "attempt": 1}
-    output = {"folder": str(folder / "disk" / "output"), "keep": 2**26, "facts": facts, "secrets": [SECRET]}
-    cwd = os.open(folder, os.O_RDONLY)
+    output = {"folder": str(directory / "disk" / "output"), "keep": 2**26, "facts": facts, "secrets": [SECRET]}
+    cwd = os.open(directory, os.O_RDONLY)
     command = (sys.executable, "-c", WRITER)
     job = launch(instance, command=command, env={}, cwd=cwd, grace=1, fence=None, output=output)
     assert isinstance(job, Launched), job
-    until((folder / "written").exists)
+    until((directory / "written").exists)
     disk.fill()
-    (folder / "full").touch()
-    until((folder / "went-on").exists)
+    (directory / "full").touch()
+    until((directory / "went-on").exists)
     disk.free()
-    (folder / "free").touch()
+    (directory / "free").touch()
     job.shim.wait()
     end = instance.exit()
-    text = b"".join(file.path.read_bytes() for file in logs.list_files(folder / "disk" / "output")).decode()
+    text = b"".join(file.path.read_bytes() for file in logs.list_files(directory / "disk" / "output")).decode()
     lines = text.splitlines()
     return {
         "code": None if end is None else end.code,

@@ -10,11 +10,11 @@ IDENTITY = ("-c", "user.name=Ada", "-c", "user.email=ada@example.com", "-c", "in
 PAGE = "page.txt"
 
 
-def git(folder: Path, *args: str) -> str:
+def git(directory: Path, *args: str) -> str:
     """Run git and return its output. Raises CalledProcessError."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     result = subprocess.run(
-        ["git", "-C", str(folder), *IDENTITY, *args], env=environment, capture_output=True, text=True, check=True
+        ["git", "-C", str(directory), *IDENTITY, *args], env=environment, capture_output=True, text=True, check=True
     )
     return result.stdout.strip()
 
@@ -22,14 +22,14 @@ def git(folder: Path, *args: str) -> str:
 class Site:
     """`origin` is the upstream repository. `clone` has not fetched any of its pull requests."""
 
-    def __init__(self, folder: Path) -> None:
-        self.origin, self.clone, self._scratch = folder / "origin.git", folder / "site", folder / "desk"
+    def __init__(self, directory: Path) -> None:
+        self.origin, self.clone, self._scratch = directory / "origin.git", directory / "site", directory / "desk"
         self._scratch.mkdir(parents=True)
-        git(folder, "init", "--quiet", "--bare", str(self.origin))
+        git(directory, "init", "--quiet", "--bare", str(self.origin))
         git(self._scratch, "init", "--quiet")
         git(self._scratch, "commit", "--quiet", "--allow-empty", "-m", "begin")
         git(self._scratch, "push", "--quiet", str(self.origin), "HEAD:refs/heads/main")
-        git(folder, "clone", "--quiet", str(self.origin), str(self.clone))
+        git(directory, "clone", "--quiet", str(self.origin), str(self.clone))
 
     def push(self, number: int, text: str) -> str:
         """Push a commit that writes `text` to the page as a pull request's new head, and return its SHA."""

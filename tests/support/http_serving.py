@@ -79,16 +79,16 @@ class _ServerWithoutSignals(uvicorn.Server):
 def serving(**services: Any) -> Iterator[ApiServer]:
     """Start a server for one test, and delete its data afterwards. `services` overrides fields of Services."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
-        folder = Path(name)
+        directory = Path(name)
         environment = Threads()
-        store = open_store(folder / "data", environment)
+        store = open_store(directory / "data", environment)
         stopped = threading.Event()
         app = build(
             Services(
                 **{
                     "store": store,
                     "now": time.time,
-                    "server": ServerInfo("0.1.0", os.getpid(), str(folder), time.time()),
+                    "server": ServerInfo("0.1.0", os.getpid(), str(directory), time.time()),
                     "stop": stopped.set,
                     "token": environment.token,
                     "tokens": {TOKEN: Caller("tester")},
@@ -96,13 +96,13 @@ def serving(**services: Any) -> Iterator[ApiServer]:
                 }
             )
         )
-        sockets = [_listen_on_unix_socket(folder / "rmctl.sock"), _listen_on_loopback()]
+        sockets = [_listen_on_unix_socket(directory / "rmctl.sock"), _listen_on_loopback()]
         server = _ServerWithoutSignals(
             uvicorn.Config(app, log_config=None, lifespan="on", timeout_graceful_shutdown=5, http=PeerProtocol)
         )
         thread = threading.Thread(target=server.run, kwargs={"sockets": sockets}, daemon=True)
         thread.start()
-        transport = httpx.HTTPTransport(uds=str(folder / "rmctl.sock"), verify=False)  # skip loading CA certs
+        transport = httpx.HTTPTransport(uds=str(directory / "rmctl.sock"), verify=False)  # skip loading CA certs
         try:
             with httpx.Client(transport=transport, base_url="http://rmctl", timeout=30) as client:
                 served = ApiServer(store, client, app, sockets[1].getsockname()[1])

@@ -31,20 +31,20 @@ for _ in sys.stdin:
 """
 
 
-def build(folder: Path) -> Path:
+def build(directory: Path) -> Path:
     """Compile libnvidia-ml.so.1, and return its directory."""
-    output = folder / "libnvidia-ml.so.1"
+    output = directory / "libnvidia-ml.so.1"
     command = ["cc", "-shared", "-fPIC", "-O1", "-Wl,-soname,libnvidia-ml.so.1", "-o", str(output), str(SOURCE)]
     subprocess.run(command, check=True)
-    return folder
+    return directory
 
 
 class Machine:
     """Fake GPU state, and a subprocess that queries it, because a loaded library cannot be unloaded."""
 
-    def __init__(self, folder: Path, library: Path, **extra_env: str) -> None:
-        self._file = folder / "nvml.txt"
-        self.sysfs = folder / "sysfs"
+    def __init__(self, directory: Path, library: Path, **extra_env: str) -> None:
+        self._file = directory / "nvml.txt"
+        self.sysfs = directory / "sysfs"
         self.environment: Mapping[str, str] = {
             **os.environ,
             "LD_LIBRARY_PATH": str(library),

@@ -42,24 +42,24 @@ class Postgres:
     """`settings` are postgresql.conf lines. The locale deliberately sorts strings differently from SQLite."""
 
     def __init__(self, *settings: str, replica_of: Postgres | None = None) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="rmctl-pg-"))
+        self.directory = Path(tempfile.mkdtemp(prefix="rmctl-pg-"))
         self._numbers = itertools.count()
         if USER:
-            shutil.chown(self.folder, USER)
+            shutil.chown(self.directory, USER)
         if replica_of is None:
             locale = ("--locale=C", "--locale-provider=icu", "--icu-locale=en")
             self._run("initdb", "-U", "rmctl", "-A", "trust", "-E", "UTF8", "--no-sync", *locale)
         else:
-            source = ("-h", str(replica_of.folder), "-U", "rmctl")
+            source = ("-h", str(replica_of.directory), "-U", "rmctl")
             self._run("pg_basebackup", *source, "--write-recovery-conf", "--checkpoint=fast", "--no-sync")
-        with (self.folder / "data" / "postgresql.conf").open("a") as file:
-            lines = ("", "listen_addresses = ''", f"unix_socket_directories = '{self.folder}'", *settings)
+        with (self.directory / "data" / "postgresql.conf").open("a") as file:
+            lines = ("", "listen_addresses = ''", f"unix_socket_directories = '{self.directory}'", *settings)
             file.write("\n".join(lines))
         self.start()
 
     def _run(self, program: str, *args: str) -> None:
         command = [programs() / program, "-D", "data", *args]
-        result = subprocess.run(command, user=USER, cwd=self.folder, capture_output=True, text=True, check=False)
+        result = subprocess.run(command, user=USER, cwd=self.directory, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr
 
     def start(self) -> None:
@@ -78,12 +78,12 @@ class Postgres:
         until(lambda: query(self.url(), f"SHOW {name}") == [(value,)])
 
     def close(self) -> None:
-        if (self.folder / "data" / "postmaster.pid").exists():
+        if (self.directory / "data" / "postmaster.pid").exists():
             self.crash()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     def url(self, database: str = "postgres") -> str:
-        return f"postgresql://rmctl@/{database}?host={self.folder}"
+        return f"postgresql://rmctl@/{database}?host={self.directory}"
 
     def create(self) -> str:
         """Create an empty database, and return its URL."""
@@ -140,17 +140,17 @@ def emptied() -> str:
 
 
 @cache
-def url_of(folder: Path) -> str:
+def url_of(directory: Path) -> str:
     """A separate database for each data directory."""
     return shared().create()
 
 
 def open_store(
-    url: str, folder: Path, environment: Environment, migrations: Path | None = None, limits: Limits = DEFAULT_LIMITS
+    url: str, directory: Path, environment: Environment, migrations: Path | None = None, limits: Limits = DEFAULT_LIMITS
 ) -> PostgresStore:
     """Open a store that uses the environment's clock instead of the database's."""
     return PostgresStore.connect(
-        url, folder, environment, WATCHES, DatabaseClock(time.monotonic, 0.0), migrations, limits=limits
+        url, directory, environment, WATCHES, DatabaseClock(time.monotonic, 0.0), migrations, limits=limits
     )
 
 

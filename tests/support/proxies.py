@@ -74,14 +74,14 @@ def pgbouncer(url: str, *settings: str) -> Iterator[str]:
     """Run PgBouncer in front of the database, and yield its URL. `settings` are configuration lines."""
     conninfo = conninfo_to_dict(url)
     with tempfile.TemporaryDirectory(prefix="rmctl-bouncer-") as name:
-        folder = Path(name)
+        directory = Path(name)
         lines = ("[databases]", f"* = host={conninfo['host']} user=rmctl", "[pgbouncer]", "auth_type = any")
-        (folder / "ini").write_text("\n".join((*lines, f"unix_socket_dir = {folder}", *settings, "")))
+        (directory / "ini").write_text("\n".join((*lines, f"unix_socket_dir = {directory}", *settings, "")))
         if USER:
-            shutil.chown(folder, USER)
-        with _running([_program("pgbouncer"), "--quiet", str(folder / "ini")], user=USER) as process:
-            until(lambda: (folder / ".s.PGSQL.6432").exists() or process.poll() is not None)
-            yield f"postgresql://rmctl@/{conninfo['dbname']}?host={folder}&port=6432"
+            shutil.chown(directory, USER)
+        with _running([_program("pgbouncer"), "--quiet", str(directory / "ini")], user=USER) as process:
+            until(lambda: (directory / ".s.PGSQL.6432").exists() or process.poll() is not None)
+            yield f"postgresql://rmctl@/{conninfo['dbname']}?host={directory}&port=6432"
 
 
 @contextmanager

@@ -50,10 +50,10 @@ class ClaimReleaser:
 
 
 class ReservationWorld:
-    def __init__(self, folder: Path, scheduling: Scheduling = DEFAULT_SCHEDULING, **nodes: int) -> None:
+    def __init__(self, directory: Path, scheduling: Scheduling = DEFAULT_SCHEDULING, **nodes: int) -> None:
         """`nodes` maps node names to GPU counts."""
         self.clock = FakeClock(START)
-        self.store = open_store(folder, self.clock)
+        self.store = open_store(directory, self.clock)
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
         for name, count in nodes.items():
             self.node(name, count)

@@ -30,16 +30,16 @@ class Servers:
         self.first = next(iter(fleets.values()))
         self.running: dict[str, Process] = {}
         self.hung: dict[str, Process] = {}
-        self._starts = self.first.folder / "starts"
+        self._starts = self.first.directory / "starts"
         self._starts.touch()
 
     def start(self, name: str, *flags: str) -> None:
         fleet = self.fleets[name]
         if fleet is not self.first:
-            shutil.copytree(self.first.folder / "secrets", fleet.folder / "secrets", dirs_exist_ok=True)
+            shutil.copytree(self.first.directory / "secrets", fleet.directory / "secrets", dirs_exist_ok=True)
         fleet.environment |= {"RM_SERVER_NAME": name, "RM_SERVER_CADENCE_KEEPCHANGES": "10000000"}
         process = fleet.server("--store", self.url, *flags)
-        assert "ready" in process.line, (fleet.folder / "server.log").read_text()
+        assert "ready" in process.line, (fleet.directory / "server.log").read_text()
         self.running[name] = process
 
     def kill(self, name: str) -> None:
@@ -57,11 +57,11 @@ class Servers:
 
     def add_agent(self, node: str, *servers: str) -> None:
         """Start an agent with the addresses of these servers, or of all servers by default."""
-        addresses = ",".join(f"unix:{self.fleets[name].folder}/agents.sock" for name in servers or self.fleets)
+        addresses = ",".join(f"unix:{self.fleets[name].directory}/agents.sock" for name in servers or self.fleets)
         self.first.agent(node, "--server", addresses, "--capacity", "100")
 
     def client(self, name: str) -> httpx.Client:
-        transport = httpx.HTTPTransport(uds=str(self.fleets[name].folder / "rmctl.sock"), verify=False)
+        transport = httpx.HTTPTransport(uds=str(self.fleets[name].directory / "rmctl.sock"), verify=False)
         return httpx.Client(transport=transport, timeout=20)
 
     def apply(self, bundle: str, server: str) -> bool:
@@ -89,7 +89,7 @@ class Servers:
 
     def errors(self) -> list[str]:
         """The errors that the servers have logged."""
-        logs = [path.read_text() for fleet in self.fleets.values() for path in fleet.folder.glob("server.log")]
+        logs = [path.read_text() for fleet in self.fleets.values() for path in fleet.directory.glob("server.log")]
         return [line for log in logs for line in log.splitlines() if '"level": "error"' in line or "Traceback" in line]
 
 

@@ -13,9 +13,9 @@ VOLATILE_TABLES = frozenset({"node_facts", "queue"})
 """Tables that heartbeats and background reconciles write to."""
 
 
-def tables(folder: Path, *, exclude: frozenset[str] = frozenset()) -> dict[str, str]:
+def tables(directory: Path, *, exclude: frozenset[str] = frozenset()) -> dict[str, str]:
     """Read the database with plain SQLite while the server is running."""
-    with closing(sqlite3.connect(f"file:{folder}/state.db?mode=ro", uri=True)) as connection:
+    with closing(sqlite3.connect(f"file:{directory}/state.db?mode=ro", uri=True)) as connection:
         names = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
         return {name: _digest(connection, name) for name in sorted(names) if name not in exclude}
 

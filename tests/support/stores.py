@@ -32,10 +32,10 @@ def bypass_writer(store: Store) -> Iterator[Tx]:
         )
 
 
-def open_store(folder: Path, environment: Environment) -> Store:
+def open_store(directory: Path, environment: Environment) -> Store:
     """Open a store for tests of the higher layers. Uses PostgreSQL if RMCTL_POSTGRES=1."""
     if os.environ.get("RMCTL_POSTGRES") != "1":
-        return Store.open(folder, environment, WATCHES, synchronous="OFF")
+        return Store.open(directory, environment, WATCHES, synchronous="OFF")
     from tests.support import postgres
 
-    return postgres.open_store(postgres.url_of(folder), folder, environment)
+    return postgres.open_store(postgres.url_of(directory), directory, environment)

@@ -17,11 +17,11 @@ SOURCE = Path(__file__).with_suffix(".c")
 class WallClock:
     """Processes started with `environment` use this clock. It keeps ticking, and monotonic clocks are unaffected."""
 
-    def __init__(self, folder: Path) -> None:
-        library = folder / "wall_clock.so"
+    def __init__(self, directory: Path) -> None:
+        library = directory / "wall_clock.so"
         compiler = ["cc", "-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o", str(library), str(SOURCE)]
         subprocess.run(compiler, check=True)
-        self._file = folder / "wall-clock"
+        self._file = directory / "wall-clock"
         self._file.write_bytes(struct.pack("q", 0))
         self.environment = {"LD_PRELOAD": str(library), "WALL_CLOCK": str(self._file)}
 

@@ -52,10 +52,10 @@ class BackupRoutes(RouteGroup):
 
     async def create(self, request: Request) -> Response:
         await messages.body(request)
-        folder = self._services.store.folder
-        if folder is None:
+        directory = self._services.store.directory
+        if directory is None:
             raise Problem(409, "Conflict", "backups need a file-based store")
-        backup_directory = folder / backups.FOLDER
+        backup_directory = directory / backups.DIRECTORY
         backup_directory.mkdir(mode=0o700, exist_ok=True)
         path = backup_directory / f"made-{self._services.token()}"
         async with self._lock:

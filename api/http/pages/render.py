@@ -22,7 +22,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
 
-FOLDER = Path(__file__).parent
+DIRECTORY = Path(__file__).parent
 CONTENT_SECURITY_POLICY = (
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
     "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
@@ -104,13 +104,13 @@ def static(name: str) -> Response | None:
 
 @functools.cache
 def _content(name: str) -> bytes:
-    return (FOLDER / "static" / name).read_bytes()
+    return (DIRECTORY / "static" / name).read_bytes()
 
 
 @functools.cache
 def _templates() -> Environment:
     environment = Environment(
-        loader=FileSystemLoader(FOLDER / "templates"),
+        loader=FileSystemLoader(DIRECTORY / "templates"),
         autoescape=True,
         undefined=StrictUndefined,
         finalize=escape_invisible,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.api.http.problems import Problem
 from rmctl.resources import canonical_json
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job_entry import MAX_JOBS
+from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
 from rmctl.resources.names import Ref
 
 MAX_JOBS = 50_000
@@ -65,5 +65,5 @@ def _entries(bundles: Iterable[Document]) -> Iterator[tuple[int, Document]]:
         for entry in entries if isinstance(entries, list) else ():
             fields = entry if isinstance(entry, dict) else {}
             count = fields.get("count")
-            is_valid = isinstance(count, int | float) and 1 <= count <= MAX_JOBS
+            is_valid = isinstance(count, int | float) and 1 <= count <= MAX_JOBS_PER_BUNDLE
             yield replicas * (int(fields["count"]) if is_valid else 1), fields

@@ -10,7 +10,7 @@ from rmctl.controllers.definitions.files.loading import SUFFIX, WORKFLOW_SUFFIX,
 from rmctl.resources import registry
 from rmctl.resources.names import RESERVED_KINDS
 
-FOLDER = "resource-managers"
+DIRECTORY = "resource-managers"
 WORKFLOWS = "workflows"
 RESERVED_NAMES = frozenset(
     "audit backup batch definitions diagnosis effect effects event events log metrics namespace namespaces plan "
@@ -36,14 +36,14 @@ class SearchPath:
     user: Path
     projects: Mapping[str, Path] = field(default_factory=dict)
     shipped: Path | None = None
-    folder: str = FOLDER
+    directory: str = DIRECTORY
 
     @property
     def suffix(self) -> str:
-        return SUFFIX if self.folder == FOLDER else WORKFLOW_SUFFIX
+        return SUFFIX if self.directory == DIRECTORY else WORKFLOW_SUFFIX
 
     def workflows(self) -> SearchPath:
-        return replace(self, folder=WORKFLOWS)
+        return replace(self, directory=WORKFLOWS)
 
     def find_files(self, project: str) -> DiscoveredFiles:
         """Return the files available to a project."""
@@ -52,7 +52,7 @@ class SearchPath:
         for directory in self._search_directories(project):
             for path in _list_files(directory, self.suffix):
                 try:
-                    name = _kind(path) if self.folder == FOLDER else kind_of(path, self.suffix)
+                    name = _kind(path) if self.directory == DIRECTORY else kind_of(path, self.suffix)
                     files[name] = path
                 except InvalidDefinition as error:
                     rejected[path] = str(error)
@@ -62,7 +62,7 @@ class SearchPath:
         """Return the directories where users can add files, project directories first."""
         project_directories = (self._project_directory(project) for project in self.projects)
         return tuple(
-            directory / self.folder for directory in (*project_directories, self.user) if directory is not None
+            directory / self.directory for directory in (*project_directories, self.user) if directory is not None
         )
 
     def kinds(self) -> frozenset[str]:
@@ -79,7 +79,7 @@ class SearchPath:
 
     def _search_directories(self, project: str) -> list[Path]:
         return [
-            directory / self.folder
+            directory / self.directory
             for directory in (self.shipped, self.user, self._project_directory(project))
             if directory is not None
         ]

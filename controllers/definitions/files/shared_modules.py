@@ -11,16 +11,16 @@ from pathlib import Path
 from types import ModuleType
 
 
-def find_modules(folder: Path) -> list[Path]:
+def find_modules(directory: Path) -> list[Path]:
     """Return a directory's `NAME.py` files, sorted. Definitions and workflows have dotted names and are excluded."""
-    return sorted(path for path in folder.glob("*.py") if path.stem.isidentifier())
+    return sorted(path for path in directory.glob("*.py") if path.stem.isidentifier())
 
 
 class SharedModules(MetaPathFinder):
     """Imports a directory's modules from previously read sources. Installed modules take precedence."""
 
-    def __init__(self, folder: Path, texts: Mapping[str, bytes]) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, texts: Mapping[str, bytes]) -> None:
+        self._directory = directory
         self._texts = texts
 
     def install(self) -> None:
@@ -39,7 +39,7 @@ class SharedModules(MetaPathFinder):
     ) -> ModuleSpec | None:
         if path is not None or fullname not in self._texts:
             return None
-        file = str(self._folder / f"{fullname}.py")
+        file = str(self._directory / f"{fullname}.py")
         return spec_from_file_location(fullname, file, loader=_TextLoader(file, self._texts[fullname]))
 
 

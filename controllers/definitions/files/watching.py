@@ -28,9 +28,9 @@ Watched = dict[Ref, dict[Path, Stamp | None]]
 class FileWatch:
     """Enqueues the resources affected by a changed file, so that their next reconcile rereads it."""
 
-    def __init__(self, store: Store, environment: Environment, folders: SearchPath, watched: Watched) -> None:
+    def __init__(self, store: Store, environment: Environment, directories: SearchPath, watched: Watched) -> None:
         self._store = store
-        self._folders = folders
+        self._directories = directories
         self._watched = watched
         self._writer = RetryingWriter(store, environment)
         self._seen: Mapping[Path, object] = {}
@@ -38,7 +38,7 @@ class FileWatch:
 
     def start(self) -> None:
         """Enqueue every resource of a custom kind, since files may have changed while the server was down."""
-        self._seen = _definition_stamps(self._folders.paths())
+        self._seen = _definition_stamps(self._directories.paths())
         self._writer.write(_enqueue_all)
         self._task.start()
 
@@ -47,7 +47,7 @@ class FileWatch:
         self._task.stop()
 
     def check_files(self) -> None:
-        current = _definition_stamps(self._folders.paths())
+        current = _definition_stamps(self._directories.paths())
         changed_paths = {path for path in {*current, *self._seen} if current.get(path) != self._seen.get(path)}
         self._seen = current
         changed_kinds = frozenset(registry.stored_name(path.name.partition(".")[0]) for path in changed_paths)
@@ -63,7 +63,7 @@ class FileWatch:
 
 def _definition_stamps(paths: frozenset[Path]) -> dict[Path, object]:
     """Return a stamp per definition file that changes whenever the file or a sibling module changes."""
-    modules = {folder: _stamps(find_modules(folder)) for folder in {path.parent for path in paths}}
+    modules = {directory: _stamps(find_modules(directory)) for directory in {path.parent for path in paths}}
     return {path: (_stamp(path), modules[path.parent]) for path in paths}
 
 

@@ -37,23 +37,23 @@ class Definitions:
     Validation happens in a runner process. Results are cached by file digest and spec fingerprint.
     """
 
-    def __init__(self, folders: SearchPath, pool: RunnerPool) -> None:
-        self._folders = folders
+    def __init__(self, directories: SearchPath, pool: RunnerPool) -> None:
+        self._directories = directories
         self._pool = pool
         self._lock = threading.Lock()
         self._cache: OrderedDict[Key, Document] = OrderedDict()
 
     def refresh(self) -> None:
         """Register the kinds of any new files, and update the set of shadowed built-in kinds."""
-        for kind in self._folders.kinds():
+        for kind in self._directories.kinds():
             registry.define(kind, self.propose)
-        shadowed = self._folders.shadowed_kinds()
+        shadowed = self._directories.shadowed_kinds()
         registry.SHADOWED.update(shadowed)
         registry.SHADOWED.intersection_update(shadowed)
 
     def find(self, ref: Ref) -> DefinitionFile:
         """Return the file that defines a resource's kind in its project. Raises Undefined."""
-        discovered = self._folders.find_files(ref.project)
+        discovered = self._directories.find_files(ref.project)
         path = discovered.files.get(ref.kind)
         if path is None:
             hint = f"define the kind in the project's .rm/resource-managers/{ref.kind}.resource_manager.py"
@@ -129,8 +129,8 @@ def _proposal(response: Document) -> Document | None:
 class SchemaCache:
     """Loads the JSON Schemas of custom kinds, and caches them by file digest."""
 
-    def __init__(self, folders: SearchPath, definitions: Definitions) -> None:
-        self._folders = folders
+    def __init__(self, directories: SearchPath, definitions: Definitions) -> None:
+        self._directories = directories
         self._definitions = definitions
         self._lock = threading.Lock()
         self._cache: OrderedDict[tuple[str, str], KindSchema] = OrderedDict()
@@ -171,8 +171,8 @@ class SchemaCache:
     def _find_shared(self) -> dict[str, DefinitionFile]:
         """Return the kinds whose definition is identical in every project that defines them."""
         by_kind: dict[str, dict[str, DefinitionFile]] = {}
-        for project in ("", *self._folders.projects):
-            for kind, path in self._folders.find_files(project).files.items():
+        for project in ("", *self._directories.projects):
+            for kind, path in self._directories.find_files(project).files.items():
                 try:
                     file = DefinitionFile(path, source(path).digest)
                 except InvalidDefinition:

@@ -31,7 +31,7 @@ class DefinitionHost:
         self,
         store: Store,
         environment: Environment,
-        folders: SearchPath,
+        directories: SearchPath,
         limits: RunnerLimits,
         *,
         workers: int = 4,
@@ -40,12 +40,12 @@ class DefinitionHost:
     ) -> None:
         """New child runs use `engine`, with up to `runs` running concurrently. Existing runs stay on their engine."""
         self._store = store
-        self._folders = folders
+        self._directories = directories
         self._running = False
-        self._pid_directory = None if store.folder is None else store.folder.absolute() / "runners"
+        self._pid_directory = None if store.directory is None else store.directory.absolute() / "runners"
         self._pool = RunnerPool(limits, self._pid_directory, environment.monotonic)
-        self.definitions = Definitions(folders, self._pool)
-        self.shapes = SchemaCache(folders, self.definitions)
+        self.definitions = Definitions(directories, self._pool)
+        self.shapes = SchemaCache(directories, self.definitions)
         engines: list[WorkflowEngine] = [StoreEngine(store, environment, self._pool)]
         if self._pid_directory is not None:
             engines.append(
@@ -53,7 +53,7 @@ class DefinitionHost:
                     store, environment, self._pid_directory.with_name(WORKFLOW_FILE), limits, self._pid_directory
                 )
             )
-        files = folders.workflows()
+        files = directories.workflows()
         self.engines = {
             candidate.name: RunScheduler(
                 store, environment, files, candidate, new=candidate.name == engine, workers=runs
@@ -64,7 +64,7 @@ class DefinitionHost:
         self.reconciler = DefinitionReconciler(
             store, environment, self.definitions, self._pool, workers=workers, has_workflow=self.engine.has
         )
-        self._watch = FileWatch(store, environment, folders, self.reconciler.watched)
+        self._watch = FileWatch(store, environment, directories, self.reconciler.watched)
 
     def start(self) -> None:
         """Start all components. Does nothing if already running."""
@@ -79,7 +79,7 @@ class DefinitionHost:
             registry.define(kind, self.definitions.propose)
         self.definitions.refresh()
         registry.DEFINITION_SCANNERS.append(self.definitions.refresh)
-        registry.DEFINITION_DIRECTORY_LISTERS.append(self._folders.editable_directories)
+        registry.DEFINITION_DIRECTORY_LISTERS.append(self._directories.editable_directories)
         self.reconciler.start()
         for scheduler in self.engines.values():
             scheduler.start()
@@ -104,7 +104,7 @@ class DefinitionHost:
             return
         self._running = False
         registry.DEFINITION_SCANNERS.remove(self.definitions.refresh)
-        registry.DEFINITION_DIRECTORY_LISTERS.remove(self._folders.editable_directories)
+        registry.DEFINITION_DIRECTORY_LISTERS.remove(self._directories.editable_directories)
         registry.SHADOWED.clear()
         self._watch.stop()
         for scheduler in self.engines.values():

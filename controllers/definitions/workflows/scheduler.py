@@ -39,7 +39,7 @@ class RunScheduler:
         self,
         store: Store,
         environment: Environment,
-        folders: SearchPath,
+        directories: SearchPath,
         engine: WorkflowEngine,
         *,
         new: bool = True,
@@ -47,7 +47,7 @@ class RunScheduler:
     ) -> None:
         self._store = store
         self._environment = environment
-        self._folders = folders
+        self._directories = directories
         self._engine = engine
         self._new = new
         self._writer = RetryingWriter(store, environment)
@@ -79,7 +79,7 @@ class RunScheduler:
 
     def has(self, name: str, project: str) -> bool:
         """Return True if the project has a workflow with this name."""
-        return name in self._folders.find_files(project).files
+        return name in self._directories.find_files(project).files
 
     def _on_commit(self, notifications: Sequence[object]) -> None:
         for due in notifications_of(notifications, RunDue):
@@ -147,7 +147,7 @@ class RunScheduler:
     def _execute(self, run: RunRecord) -> str:
         if run.epoch > MAX_EPOCHS:
             return self._complete(run, "interrupted", error=f"the workflow process died {MAX_EPOCHS} times")
-        path = self._folders.find_files(run.owner.project).files.get(run.workflow)
+        path = self._directories.find_files(run.owner.project).files.get(run.workflow)
         if path is None:
             return self._complete(run, "interrupted", error=f"the file for workflow {run.workflow} was removed")
         try:

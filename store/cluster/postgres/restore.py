@@ -13,7 +13,7 @@ from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import describe, open_engine
 from rmctl.store.cluster.postgres.store import database_errors_as_refused
 from rmctl.store.db import engine as sqlite
-from rmctl.store.db.lock import lock_folder
+from rmctl.store.db.lock import lock_directory
 from rmctl.store.db.schema import Schema, find_store_id
 from rmctl.store.db.tables import workflow_runs
 from rmctl.store.db.transfer import replace_rows
@@ -22,16 +22,16 @@ from rmctl.store.maintenance import backups
 from rmctl.store.maintenance import restore as files
 
 
-def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace: bool = False) -> files.Restored:
+def restore(file: Path, url: str, directory: Path, *, by: str, now: float, replace: bool = False) -> files.Restored:
     """Restore a backup in one transaction, with the same checks as a restore to SQLite. Raises Refused.
 
     The database's previous contents are saved in the data directory, and any SQLite database there is moved aside.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as stack, database_errors_as_refused(url):
-        lock = lock_folder(folder)
+        lock = lock_directory(directory)
         stack.callback(lock.release)
-        scratch = Path(stack.enter_context(TemporaryDirectory(dir=folder, prefix="restoring-")))
+        scratch = Path(stack.enter_context(TemporaryDirectory(dir=directory, prefix="restoring-")))
         verified = files.restore(file, scratch, by=by, now=now).verified
         source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
         Schema().migrate(source)
@@ -43,12 +43,12 @@ def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace:
             if find_store_id(target) is not None:
                 if not replace:
                     raise Refused(f"{describe(url)} already holds a database")
-                saved_copy = folder / f"replaced-{int(now)}.db"
+                saved_copy = directory / f"replaced-{int(now)}.db"
                 backups.copy_rows(target, saved_copy)
             replace_rows(source, target)
             target.exec_driver_sql("ANALYZE")
         lock.record_store_id(find_store_id(source) or "")
-        moved = files.move_aside(folder, now) if (folder / sqlite.DATABASE).exists() else None
+        moved = files.move_aside(directory, now) if (directory / sqlite.DATABASE).exists() else None
     return files.Restored(verified, saved_copy or moved)
 
 

@@ -24,7 +24,7 @@ from rmctl.store.cluster.postgres.pool import Pool
 from rmctl.store.cluster.postgres.url import describe
 from rmctl.store.cluster.store import POLL_SECONDS, SharedStore
 from rmctl.store.db.engine import DATABASE
-from rmctl.store.db.lock import FolderLock, lock_folder
+from rmctl.store.db.lock import DirectoryLock, lock_directory
 from rmctl.store.db.schema import Schema, ensure_store_id
 from rmctl.store.db.transaction import Tx, WatchTable, describe_error, translate_error
 from rmctl.store.environment import Environment
@@ -60,7 +60,7 @@ class PostgresStore(SharedStore):
         *,
         hosts: Hosts,
         clock: DatabaseClock,
-        lock: FolderLock,
+        lock: DirectoryLock,
         limits: Limits,
     ) -> None:
         self.url = url
@@ -72,14 +72,14 @@ class PostgresStore(SharedStore):
         health = Health(limits.timeout_seconds)
         self._reading = Pool(self._open_connection, limits.connections - RESERVED_CONNECTIONS, environment, health)
         self._flushing = Pool(self._open_connection, 1, environment, health)
-        super().__init__(engine, environment, watches, folder=lock.path.parent, lock=lock, health=health)
+        super().__init__(engine, environment, watches, directory=lock.path.parent, lock=lock, health=health)
         hosts.durable = lambda: self.writer.published
 
     @classmethod
     def connect(
         cls,
         url: str,
-        folder: Path,
+        directory: Path,
         environment: Environment,
         watches: WatchTable,
         clock: DatabaseClock,
@@ -88,13 +88,13 @@ class PostgresStore(SharedStore):
         limits: Limits = Limits(),
     ) -> PostgresStore:
         """Open the store, initializing it if the database is empty, and synchronize `clock`. Raises Refused."""
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         with ExitStack() as undo, database_errors_as_refused(url):
-            lock = lock_folder(folder)
+            lock = lock_directory(directory)
             undo.callback(lock.release)
-            if (folder / DATABASE).exists():
+            if (directory / DATABASE).exists():
                 raise Refused(
-                    f"{folder} contains a SQLite database: migrate it to PostgreSQL with `rmctl restore --store`, "
+                    f"{directory} contains a SQLite database: migrate it to PostgreSQL with `rmctl restore --store`, "
                     "or choose another directory with --data"
                 )
             hosts = Hosts(url, limits.timeout_seconds)

@@ -77,7 +77,7 @@ def test_a_server_runs_the_workflow(workplace: Workplace, clone: Path) -> None:
         "metadata": {"name": "page"},
         "spec": {"checkout": str(clone), "sha": sha},
     }
-    (workplace.folder / "page.json").write_text(json.dumps(manifest))
+    (workplace.directory / "page.json").write_text(json.dumps(manifest))
     workplace.run("rmctl", "apply", "-f", "page.json", "--wait")
     found = json.loads(workplace.run("rmctl", "get", "commit-check", "page", "-o", "json"))
     assert (found["status"]["words"], found["status"]["checked"]) == (3, sha)

@@ -47,7 +47,7 @@ def test_a_site_is_deployed_operated_and_deleted(workplace: Workplace) -> None:
     workplace.run("rmctl", "stop", "site/web", "--now")
     workplace.run("rmctl", "start", "site/web")
 
-    (workplace.folder / "wrong.yaml").write_text(WRONG)
+    (workplace.directory / "wrong.yaml").write_text(WRONG)
     workplace.run("rmctl", "apply", "-f", "wrong.yaml", expect=2)
     workplace.run("rmctl", "delete", "-f", "site.yaml")
     workplace.run("rmctl", "get", "bundle", "site", expect=3)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.agent.jobs.adoption import read_instance
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boot_id, start_time
 from rmctl.resources.records.agent_report import Instance
@@ -19,16 +19,16 @@ UNUSED_PID = 2**22 - 3
 """An unused pid, above the kernel's default maximum."""
 
 
-def a_folder(path: Path, **files: Any) -> InstanceDirectory:
-    folder = InstanceDirectory(path / "u1-1-1")
-    folder.create(an_order(ports=("8101/tcp",)).to_document())
+def a_directory(path: Path, **files: Any) -> InstanceDirectory:
+    directory = InstanceDirectory(path / "u1-1-1")
+    directory.create(an_order(ports=("8101/tcp",)).to_document())
     for name, content in files.items():
-        replace_json(folder.path / f"{name}.json", content)
-    return folder
+        replace_json(directory.path / f"{name}.json", content)
+    return directory
 
 
-def read_facts(folder: InstanceDirectory) -> Instance | None:
-    instance = read_instance(folder, "node-a")
+def read_facts(directory: InstanceDirectory) -> Instance | None:
+    instance = read_instance(directory, "node-a")
     return None if instance is None else instance.facts
 
 
@@ -38,21 +38,21 @@ EXIT = {"code": 3, "signal": None, "at": 107.5, "ran_seconds": 7.5, "reason": ""
 
 
 def test_a_directory_without_a_start_request_is_ignored(tmp_path: Path):
-    folder = InstanceDirectory(tmp_path / "u1-1-1")
-    folder.path.mkdir()
-    assert read_facts(folder) is None
+    directory = InstanceDirectory(tmp_path / "u1-1-1")
+    directory.path.mkdir()
+    assert read_facts(directory) is None
 
 
 def test_a_start_that_was_never_executed_is_ignored(tmp_path: Path):
-    assert read_facts(a_folder(tmp_path)) is None
+    assert read_facts(a_directory(tmp_path)) is None
 
 
 def test_a_shim_that_died_before_its_job_started_is_ignored(tmp_path: Path):
-    assert read_facts(a_folder(tmp_path, shim=SHIM)) is None
+    assert read_facts(a_directory(tmp_path, shim=SHIM)) is None
 
 
 def test_a_recorded_exit_is_reported_with_its_original_timestamp(tmp_path: Path):
-    facts = read_facts(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT, ready={"at": 101.0}))
+    facts = read_facts(a_directory(tmp_path, shim=SHIM, job=JOB, exit=EXIT, ready={"at": 101.0}))
     assert facts is not None
     assert (facts.state, facts.code, facts.at, facts.ran_seconds, facts.ready_at) == ("exited", 3, 107.5, 7.5, 101.0)
     assert (facts.uid, facts.id, facts.job, facts.attempt, facts.ports, facts.pid) == (
@@ -66,7 +66,7 @@ def test_a_recorded_exit_is_reported_with_its_original_timestamp(tmp_path: Path)
 
 
 def test_a_job_is_reported_as_exited_after_a_reboot(tmp_path: Path):
-    facts = read_facts(a_folder(tmp_path, shim=SHIM | {"boot_id": "another"}, job=JOB))
+    facts = read_facts(a_directory(tmp_path, shim=SHIM | {"boot_id": "another"}, job=JOB))
     assert facts is not None
     assert (facts.state, facts.code, facts.signal, facts.reason) == ("exited", None, None, "node restarted")
 
@@ -74,29 +74,29 @@ def test_a_job_is_reported_as_exited_after_a_reboot(tmp_path: Path):
 def test_a_reused_pid_is_not_adopted(tmp_path: Path):
     """Uses the test's own pid, with a start time that differs from the job's."""
     reused_pid = {"pid": os.getpid(), "start_time": (start_time(os.getpid()) or 0) - 1, "at": 100.0, "started": 1.0}
-    facts = read_facts(a_folder(tmp_path, shim=SHIM, job=reused_pid))
+    facts = read_facts(a_directory(tmp_path, shim=SHIM, job=reused_pid))
     assert facts is not None
     assert (facts.state, facts.reason) == ("exited", "its shim was killed")
 
 
 def test_an_inferred_exit_is_stable_across_reads(tmp_path: Path):
-    folder = a_folder(tmp_path, shim=SHIM, job=JOB)
-    assert read_facts(folder) == read_facts(folder)
+    directory = a_directory(tmp_path, shim=SHIM, job=JOB)
+    assert read_facts(directory) == read_facts(directory)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"\xff"])
 def test_a_corrupt_file_is_treated_as_missing(tmp_path: Path, content: bytes):
-    folder = a_folder(tmp_path, shim=SHIM, job=JOB)
-    (folder.path / "exit.json").write_bytes(content)
-    facts = read_facts(folder)
+    directory = a_directory(tmp_path, shim=SHIM, job=JOB)
+    (directory.path / "exit.json").write_bytes(content)
+    facts = read_facts(directory)
     assert facts is not None
     assert facts.reason == "its shim was killed"
 
 
 def test_a_shim_that_crashed_is_not_reported_as_a_killed_job(tmp_path: Path):
-    folder = a_folder(tmp_path, shim=SHIM, job=JOB)
-    (folder.path / "shim.err").write_text("Traceback (most recent call last):\n  …\nKeyError: 'x'\n")
-    facts = read_facts(folder)
+    directory = a_directory(tmp_path, shim=SHIM, job=JOB)
+    (directory.path / "shim.err").write_text("Traceback (most recent call last):\n  …\nKeyError: 'x'\n")
+    facts = read_facts(directory)
     assert facts is not None
     assert (facts.code, facts.signal, facts.reason) == (None, None, "internal error in rmctl's shim: KeyError: 'x'")
     assert facts.cause == "internalError"
@@ -113,12 +113,12 @@ def test_a_shim_that_crashed_is_not_reported_as_a_killed_job(tmp_path: Path):
     ],
 )
 def test_a_cause_recorded_before_the_signal_outlives_the_shim(tmp_path: Path, boot: str, files: Any, cause: str):
-    folder = a_folder(tmp_path, shim=SHIM | {"boot_id": boot}, job=JOB, **files)
-    assert [getattr(read_facts(folder), "cause", None) for _ in range(2)] == [cause, cause]
-    assert (read_json(folder.path / "exit.json") or {}).keys() == EXIT.keys(), "an older agent rejects other fields"
+    directory = a_directory(tmp_path, shim=SHIM | {"boot_id": boot}, job=JOB, **files)
+    assert [getattr(read_facts(directory), "cause", None) for _ in range(2)] == [cause, cause]
+    assert (read_json(directory.path / "exit.json") or {}).keys() == EXIT.keys(), "an older agent rejects other fields"
 
 
 def test_an_older_shims_exit_reason_is_passed_through_without_a_cause(tmp_path: Path):
-    facts = read_facts(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT | {"reason": "cut off from the server"}))
+    facts = read_facts(a_directory(tmp_path, shim=SHIM, job=JOB, exit=EXIT | {"reason": "cut off from the server"}))
     assert facts is not None
     assert (facts.cause, facts.reason) == (None, "cut off from the server")

@@ -8,22 +8,24 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.launch import Launched, launch
 from rmctl.agent.shim import cgroups
 
 MIB = 1024 * 1024
 
 
-def a_machine(folder: Path, *, group: str = "/system.slice/rmctl-agent.service/agent", controllers: str = "cpu memory"):
+def a_machine(
+    directory: Path, *, group: str = "/system.slice/rmctl-agent.service/agent", controllers: str = "cpu memory"
+):
     """Create a fake /proc/self/cgroup, and the unit's directory in a fake cgroup hierarchy."""
-    proc_cgroup = folder / "cgroup"
+    proc_cgroup = directory / "cgroup"
     proc_cgroup.write_text(f"12:cpu:/\n0::{group}\n")
-    unit = folder / "fs" / group.rpartition("/")[0].lstrip("/")
+    unit = directory / "fs" / group.rpartition("/")[0].lstrip("/")
     unit.mkdir(parents=True)
     (unit / "cgroup.controllers").write_text(f"{controllers}\n")
     (unit / "cgroup.subtree_control").write_text("")
-    return str(proc_cgroup), str(folder / "fs"), unit
+    return str(proc_cgroup), str(directory / "fs"), unit
 
 
 def a_group(root: Path, *, kills: int = 0) -> Path:
@@ -103,17 +105,24 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
 ):
     group = a_group(tmp_path, kills=kills)
     assert cgroups.create(str(tmp_path), "i-1", 512) == str(group)
-    folder = InstanceDirectory(tmp_path / "i-1")
-    folder.create({})
+    directory = InstanceDirectory(tmp_path / "i-1")
+    directory.create({})
     cwd = os.open(tmp_path, os.O_RDONLY)
     command = ("sh", "-c", f"kill -{number.value} $$")
     output = {"folder": str(tmp_path / "logs"), "keep": 1 << 20, "secrets": [], "facts": {}}
     started = launch(
-        folder, command=command, env={"PATH": os.defpath}, cwd=cwd, grace=1, fence=None, output=output, group=str(group)
+        directory,
+        command=command,
+        env={"PATH": os.defpath},
+        cwd=cwd,
+        grace=1,
+        fence=None,
+        output=output,
+        group=str(group),
     )
     os.close(cwd)
     assert isinstance(started, Launched)
     started.shim.wait()
-    exit_status = folder.exit()
+    exit_status = directory.exit()
     assert exit_status is not None
     assert ((group / "cgroup.procs").read_text(), exit_status.signal, exit_status.reason) == ("0", number, reason)

@@ -58,8 +58,8 @@ def test_a_login_is_looked_up_by_registry(tmp_path: Path):
     }
     (tmp_path / "config.json").write_text(json.dumps({"auths": stored}))
 
-    def login(image: str, folder: Path = tmp_path) -> Any:
-        header = find_login(image, {"DOCKER_CONFIG": str(folder)}).header
+    def login(image: str, directory: Path = tmp_path) -> Any:
+        header = find_login(image, {"DOCKER_CONFIG": str(directory)}).header
         return header and json.loads(base64.urlsafe_b64decode(header))
 
     assert login("nginx") == {"username": "ana", "password": "hub", "serveraddress": "docker.io"}

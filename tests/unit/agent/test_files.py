@@ -15,19 +15,19 @@ SCRIPT = """
 import os, sys
 from pathlib import Path
 from rmctl.agent.shim.files import replace_json, reserve
-folder = Path(sys.argv[1])
-os.system(f"mount -t tmpfs -o size=64k tmpfs {folder}")
-reserve(folder / "reserved")
+directory = Path(sys.argv[1])
+os.system(f"mount -t tmpfs -o size=64k tmpfs {directory}")
+reserve(directory / "reserved")
 try:
-    with (folder / "filler").open("wb", buffering=0) as filler:
+    with (directory / "filler").open("wb", buffering=0) as filler:
         while True:
             filler.write(bytes(4096))
 except OSError:
     pass
-replace_json(folder / "reserved", {"code": 3})
-print((folder / "reserved").read_text())
+replace_json(directory / "reserved", {"code": 3})
+print((directory / "reserved").read_text())
 try:
-    replace_json(folder / "other", {"code": 3})
+    replace_json(directory / "other", {"code": 3})
 except OSError as error:
     print(error.errno)
 """

@@ -13,7 +13,7 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import Handover as AgentSide
 from rmctl.agent.start_request import Applied, Outcome
 from rmctl.handover import Handover
@@ -28,14 +28,14 @@ async def ignore(_payload: str) -> None:
 
 
 async def run_handover(
-    folder: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any
+    directory: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any
 ) -> Any:
     """Run a job in a thread concurrently with a server command, and return both results."""
-    (folder / "i1").mkdir()
-    agent = AgentSide(InstanceDirectory(folder / "i1"), folder / "sockets" / "i1", ignore, **kind)
+    (directory / "i1").mkdir()
+    agent = AgentSide(InstanceDirectory(directory / "i1"), directory / "sockets" / "i1", ignore, **kind)
     assert await agent.open()
     results: dict[str, Any] = {}
-    client = Handover(str(folder / "sockets" / "i1"))
+    client = Handover(str(directory / "sockets" / "i1"))
 
     async def run_job() -> None:
         results["job"] = await to_thread.run_sync(job, client)

@@ -8,7 +8,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.resources.records.agent_report import Instance
@@ -26,13 +26,13 @@ async def test_a_second_stop_during_cleanup_is_harmless(tmp_path: Path) -> None:
         reported.append(facts)
 
     order = an_order()
-    folder = InstanceDirectory(tmp_path / order.instance)
-    folder.create({})
+    directory = InstanceDirectory(tmp_path / order.instance)
+    directory.create({})
     facts = Instance("u1", order.instance, "primary", "n", 1, "stopping")
-    job_instance = JobInstance(order, folder, facts, TARGET, report, socket=tmp_path / "s")
+    job_instance = JobInstance(order, directory, facts, TARGET, report, socket=tmp_path / "s")
     async with job_instance._report_lock, anyio.create_task_group() as tasks:
         tasks.start_soon(job_instance.run)
-        while folder.exit() is None:
+        while directory.exit() is None:
             await anyio.lowlevel.checkpoint()
         await job_instance.stop("stopped", "again", 0.0)
         job_instance._report_lock.release()
@@ -49,18 +49,18 @@ async def test_an_exit_that_cannot_be_written_is_reported_immediately_and_writte
         reported.append(facts)
 
     order = an_order()
-    folder = InstanceDirectory(tmp_path / order.instance)
-    folder.create({})
-    obstacle = folder.path / "exit.json.new"
+    directory = InstanceDirectory(tmp_path / order.instance)
+    directory.create({})
+    obstacle = directory.path / "exit.json.new"
     obstacle.mkdir()
     facts = Instance("u1", order.instance, "primary", "n", 1, "running")
-    instance = JobInstance(order, folder, facts, TARGET, report, socket=tmp_path / "s")
+    instance = JobInstance(order, directory, facts, TARGET, report, socket=tmp_path / "s")
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(instance.run)
         await instance.ended.wait()
-        assert folder.exit() is None
+        assert directory.exit() is None
         obstacle.rmdir()
-    exit_status = folder.exit()
+    exit_status = directory.exit()
     assert exit_status is not None
     assert [(update.state, update.reason, update.at) for update in reported] == [
         ("exited", "its shim was killed", exit_status.at)

@@ -20,7 +20,7 @@ from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
 
 START_REQUEST = an_order()
-NAME = START_REQUEST.folder_name
+NAME = START_REQUEST.directory_name
 RENAMED = f".deleted-1-{NAME}"
 
 

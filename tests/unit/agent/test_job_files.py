@@ -21,16 +21,16 @@ NAME = "b.primary.j"
 FULL_DISK = """
 import subprocess, tempfile
 from pathlib import Path
-from rmctl.agent.jobs.job_files import FileFolders, write, write_again
+from rmctl.agent.jobs.job_files import FileDirectories, write, write_again
 from rmctl.agent.start_request import JobFile
 disk = Path(tempfile.mkdtemp())
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(disk)], check=True)
-folders = FileFolders(disk / "jobs", "j", disk / "own", disk / "files" / "j.json")
-mounts = write([JobFile("a", "old"), JobFile("/a", "old")], folders, Path)
+directories = FileDirectories(disk / "jobs", "j", disk / "own", disk / "files" / "j.json")
+mounts = write([JobFile("a", "old"), JobFile("/a", "old")], directories, Path)
 said = []
 for path in ("a", "/a"):
     try:
-        write_again([JobFile(path, "x" * 70000)], folders)
+        write_again([JobFile(path, "x" * 70000)], directories)
     except OSError as error:
         said.append(error.strerror)
 print(said, (disk / "jobs" / "j" / "a").read_text(), Path(mounts["/a"]).read_text())
@@ -38,7 +38,7 @@ print(said, (disk / "jobs" / "j" / "a").read_text(), Path(mounts["/a"]).read_tex
 
 
 @pytest.fixture
-def folders(tmp_path: Path) -> FileLocations:
+def directories(tmp_path: Path) -> FileLocations:
     return FileLocations(tmp_path / "jobs", NAME, tmp_path / "own", tmp_path / "files" / f"{NAME}.json")
 
 
@@ -52,35 +52,35 @@ def no_memory() -> Path:
     raise AssertionError
 
 
-def tree(folders: FileLocations) -> dict[str, str]:
-    root = folders.jobs / NAME
+def tree(directories: FileLocations) -> dict[str, str]:
+    root = directories.jobs / NAME
     return {str(path.relative_to(root)): path.read_text() for path in sorted(root.rglob("*")) if path.is_file()}
 
 
-def test_files_are_written_and_replaced_by_later_versions(folders: FileLocations):
-    write([JobFile("a", "1"), JobFile("conf/b", "2"), JobFile("conf/c", "3")], folders, no_memory)
-    assert tree(folders) == {"a": "1", "conf/b": "2", "conf/c": "3"}
-    (folders.jobs / NAME / "own").write_text("of the job")
-    write([JobFile("a", "")], folders, no_memory)
-    assert tree(folders) == {"a": "", "own": "of the job"}
-    rewrite([JobFile("a", "4"), JobFile("d", "5")], folders)
-    rewrite([JobFile("a", "4")], folders)
-    assert tree(folders) == {"a": "4", "own": "of the job"}
+def test_files_are_written_and_replaced_by_later_versions(directories: FileLocations):
+    write([JobFile("a", "1"), JobFile("conf/b", "2"), JobFile("conf/c", "3")], directories, no_memory)
+    assert tree(directories) == {"a": "1", "conf/b": "2", "conf/c": "3"}
+    (directories.jobs / NAME / "own").write_text("of the job")
+    write([JobFile("a", "")], directories, no_memory)
+    assert tree(directories) == {"a": "", "own": "of the job"}
+    rewrite([JobFile("a", "4"), JobFile("d", "5")], directories)
+    rewrite([JobFile("a", "4")], directories)
+    assert tree(directories) == {"a": "4", "own": "of the job"}
 
 
-def test_a_secret_is_a_symlink_to_a_private_in_memory_file(folders: FileLocations, memory: SecretMemory):
+def test_a_secret_is_a_symlink_to_a_private_in_memory_file(directories: FileLocations, memory: SecretMemory):
     files = [JobFile("tls/key", "private", secret=True)]
-    assert write(files, folders, lambda: memory.open("i")) == {}
-    link = folders.jobs / NAME / "tls" / "key"
+    assert write(files, directories, lambda: memory.open("i")) == {}
+    link = directories.jobs / NAME / "tls" / "key"
     target = link.readlink()
     assert (link.read_text(), target.stat().st_mode & 0o777, target.parent.stat().st_mode & 0o777) == (
         "private",
         0o400,
         0o700,
     )
-    assert not any("private" in path.read_text() for path in folders.jobs.parent.rglob("*.json"))
+    assert not any("private" in path.read_text() for path in directories.jobs.parent.rglob("*.json"))
 
-    rewrite([JobFile("tls/key", "", secret=True), JobFile("a", "1")], folders)
+    rewrite([JobFile("tls/key", "", secret=True), JobFile("a", "1")], directories)
     assert link.read_text() == "private"
 
     memory.open("other")
@@ -97,70 +97,70 @@ def test_a_node_without_an_in_memory_file_system_rejects_secrets(tmp_path: Path)
 
 
 def test_secrets_are_not_written_to_a_directory_that_others_can_access(memory: SecretMemory):
-    folder = memory.open("i").parent
-    folder.chmod(0o755)
+    directory = memory.open("i").parent
+    directory.chmod(0o755)
     with pytest.raises(PermissionError, match="others may enter"):
         memory.open("i")
 
 
-def test_a_container_mounts_secrets_and_files_with_absolute_paths(folders: FileLocations, memory: SecretMemory):
+def test_a_container_mounts_secrets_and_files_with_absolute_paths(directories: FileLocations, memory: SecretMemory):
     files = [
         JobFile("conf", "1"),
         JobFile("/etc/app.conf", "a long text"),
         JobFile("key", "private", secret=True),
         JobFile("/etc/key", "private", secret=True),
     ]
-    mounts = write(files, folders, lambda: memory.open("i"), user="")
+    mounts = write(files, directories, lambda: memory.open("i"), user="")
     assert {path: Path(source).read_text() for path, source in mounts.items()} == {
         "/etc/app.conf": "a long text",
         "/rmctl/key": "private",
         "/etc/key": "private",
     }
-    assert tree(folders) == {"conf": "1", "key": ""}
+    assert tree(directories) == {"conf": "1", "key": ""}
 
     mounted = Path(mounts["/etc/app.conf"])
     inode = mounted.stat().st_ino
-    rewrite([JobFile("/etc/app.conf", "short")], folders)
+    rewrite([JobFile("/etc/app.conf", "short")], directories)
     assert (mounted.read_text(), mounted.stat().st_ino) == ("short", inode)
 
 
 @pytest.mark.parametrize(("user", "mode"), [("", 0o400), ("0", 0o400), ("postgres", 0o444)])
-def test_a_container_can_read_its_secrets(folders: FileLocations, memory: SecretMemory, user: str, mode: int):
-    mounts = write([JobFile("/key", "private", secret=True)], folders, lambda: memory.open("i"), user=user)
+def test_a_container_can_read_its_secrets(directories: FileLocations, memory: SecretMemory, user: str, mode: int):
+    mounts = write([JobFile("/key", "private", secret=True)], directories, lambda: memory.open("i"), user=user)
     assert Path(mounts["/key"]).stat().st_mode & 0o777 == mode
 
 
-def test_a_secret_is_owned_by_the_container_user(folders: FileLocations, memory: SecretMemory):
-    mounts = write([JobFile("/key", "private", secret=True)], folders, lambda: memory.open("i"), user="999:999")
+def test_a_secret_is_owned_by_the_container_user(directories: FileLocations, memory: SecretMemory):
+    mounts = write([JobFile("/key", "private", secret=True)], directories, lambda: memory.open("i"), user="999:999")
     stat = Path(mounts["/key"]).stat()
     assert (stat.st_uid, stat.st_mode & 0o777) == ((999, 0o400) if os.getuid() == 0 else (os.getuid(), 0o444))
 
 
 @pytest.mark.parametrize("path", ["../x", "a/../../x", "~/x"])
-def test_a_path_that_escapes_the_job_directory_is_rejected(folders: FileLocations, path: str):
+def test_a_path_that_escapes_the_job_directory_is_rejected(directories: FileLocations, path: str):
     with pytest.raises(InvalidSpec, match="files: must stay inside the job directory"):
-        write([JobFile(path, "1")], folders, no_memory)
+        write([JobFile(path, "1")], directories, no_memory)
 
 
-def test_symlinks_created_by_the_job_are_not_followed(folders: FileLocations, tmp_path: Path):
+def test_symlinks_created_by_the_job_are_not_followed(directories: FileLocations, tmp_path: Path):
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "kept").write_text("kept")
-    (folders.jobs / NAME).mkdir(parents=True)
-    (folders.jobs / NAME / "link").symlink_to(outside)
-    (folders.jobs / NAME / "file").symlink_to(outside / "kept")
-    with pytest.raises(JobRejected, match='files: "link" is not a folder inside the job directory'):
-        write([JobFile("link/x", "1")], folders, no_memory)
-    write([JobFile("file", "1")], folders, no_memory)
+    (directories.jobs / NAME).mkdir(parents=True)
+    (directories.jobs / NAME / "link").symlink_to(outside)
+    (directories.jobs / NAME / "file").symlink_to(outside / "kept")
+    with pytest.raises(JobRejected, match='files: "link" is not a directory inside the job directory'):
+        write([JobFile("link/x", "1")], directories, no_memory)
+    write([JobFile("file", "1")], directories, no_memory)
     assert [(path.name, path.read_text()) for path in outside.iterdir()] == [("kept", "kept")]
-    assert (folders.jobs / NAME / "file").read_text() == "1"
+    assert (directories.jobs / NAME / "file").read_text() == "1"
 
 
-def test_a_conflicting_directory_is_reported_and_nothing_is_left_behind(folders: FileLocations):
-    (folders.jobs / NAME / "a" / "b").mkdir(parents=True)
-    with pytest.raises(JobRejected, match='files: "a/b" is a folder on this node'):
-        write([JobFile("a/b", "1")], folders, no_memory)
-    assert [path.name for path in (folders.jobs / NAME / "a").iterdir()] == ["b"]
+def test_a_conflicting_directory_is_reported_and_nothing_is_left_behind(directories: FileLocations):
+    (directories.jobs / NAME / "a" / "b").mkdir(parents=True)
+    with pytest.raises(JobRejected, match='files: "a/b" is a directory on this node'):
+        write([JobFile("a/b", "1")], directories, no_memory)
+    assert [path.name for path in (directories.jobs / NAME / "a").iterdir()] == ["b"]
 
 
 def test_all_secrets_of_a_job_are_masked():

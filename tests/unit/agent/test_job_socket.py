@@ -14,7 +14,7 @@ import pytest
 from anyio.abc import SocketStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.handover import (
     MAX_INVALID_LINES,
     MAX_LINE_BYTES,
@@ -54,16 +54,16 @@ class Job:
 class Agent:
     """The agent's handover state for one instance, in isolation."""
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        self.folder = InstanceDirectory(folder / "i1")
-        self.folder.path.mkdir(exist_ok=True)
-        self.path = folder / "sockets" / "i1"
+    def __init__(self, directory: Path, **settings: Any) -> None:
+        self.directory = InstanceDirectory(directory / "i1")
+        self.directory.path.mkdir(exist_ok=True)
+        self.path = directory / "sockets" / "i1"
         self.reported: list[str] = []
         self._settings = settings
         self.handover = self.make()
 
     def make(self) -> Handover:
-        return Handover(self.folder, self.path, self._report, **self._settings)
+        return Handover(self.directory, self.path, self._report, **self._settings)
 
     async def _report(self, payload: str) -> None:
         self.reported.append(payload)
@@ -289,7 +289,7 @@ async def test_a_full_disk_delays_a_resume_but_not_the_job(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
         await run_with_reply(agent.handover.pause(1, ""), {"type": "paused", "position": "7"}, job)
-        obstacle = agent.folder.path / "handover.json.new"
+        obstacle = agent.directory.path / "handover.json.new"
         obstacle.mkdir()
         with pytest.raises(OSError, match="Is a directory"):
             await agent.handover.resume(1)

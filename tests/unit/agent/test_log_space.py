@@ -16,7 +16,7 @@ def a_file(job: str, number: int, *, instance: str = "old", changed: float = 0.0
 
 
 def removed(files: list[LogFile], excess: int, alive: frozenset[str] = frozenset()) -> list[tuple[str, int]]:
-    return [(str(file.folder), file.number) for file in log_space.select_for_removal(files, excess, alive)]
+    return [(str(file.directory), file.number) for file in log_space.select_for_removal(files, excess, alive)]
 
 
 def test_the_oldest_files_are_removed_until_enough_space_is_free():
@@ -37,24 +37,24 @@ def test_logs_of_running_instances_are_removed_last():
 
 
 def test_a_deleted_jobs_logs_are_retained_for_a_day(tmp_path: Path):
-    folder = tmp_path / "a.primary.b"
-    folder.mkdir()
-    logs.mark_deleted(folder)
-    os.utime(folder / "deleted", (1000.0, 1000.0))
+    directory = tmp_path / "a.primary.b"
+    directory.mkdir()
+    logs.mark_deleted(directory)
+    os.utime(directory / "deleted", (1000.0, 1000.0))
     log_space.sweep(tmp_path, 10**12, frozenset(), 1000.0 + DAY - 1)
-    assert folder.exists()
+    assert directory.exists()
     log_space.sweep(tmp_path, 10**12, frozenset(), 1000.0 + DAY + 1)
-    assert not folder.exists()
+    assert not directory.exists()
 
 
 def test_logs_over_the_nodes_limit_are_removed(tmp_path: Path):
-    folder = tmp_path / "a.primary.b"
-    folder.mkdir()
+    directory = tmp_path / "a.primary.b"
+    directory.mkdir()
     for number in range(1, 5):
-        (folder / f"{number:06}.log").write_bytes(b"x" * 100)
+        (directory / f"{number:06}.log").write_bytes(b"x" * 100)
         facts = f'{{"uid": "u", "instance": "i", "attempt": 1, "began": {number}}}\n'
-        (folder / f"{number:06}.times").write_text(facts)
+        (directory / f"{number:06}.times").write_text(facts)
     log_space.sweep(tmp_path, 400, frozenset(), 0.0)
-    assert len(logs.list_files(folder)) == 4
+    assert len(logs.list_files(directory)) == 4
     log_space.sweep(tmp_path, 350, frozenset(), 0.0)
-    assert [file.number for file in logs.list_files(folder)] == [2, 3, 4]
+    assert [file.number for file in logs.list_files(directory)] == [2, 3, 4]

@@ -68,11 +68,11 @@ def test_no_secret_remains_and_masking_by_digest_matches_masking_by_value(values
 def test_the_persisted_mask_does_not_contain_the_secret(tmp_path: Path) -> None:
     key = load_key(tmp_path)
     assert load_key(tmp_path) == key
-    folder = tmp_path / "instance"
-    folder.mkdir()
-    save_digests(folder, {"TOKEN": "sesame-open", "PIN": "12"}, key)
+    directory = tmp_path / "instance"
+    directory.mkdir()
+    save_digests(directory, {"TOKEN": "sesame-open", "PIN": "12"}, key)
     written = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"sesame" not in written
-    assert restore(folder, key).apply(b"sesame-open") == MASK
-    assert restore(folder, b"another key" * 3).apply(b"sesame-open") == b"sesame-open"
+    assert restore(directory, key).apply(b"sesame-open") == MASK
+    assert restore(directory, b"another key" * 3).apply(b"sesame-open") == b"sesame-open"
     assert restore(tmp_path, key) is EMPTY_MASK

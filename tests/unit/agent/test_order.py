@@ -47,11 +47,13 @@ def test_container_settings_are_persisted_without_the_login():
     assert (from_document(document), "secret" in json.dumps(document)) == (order, False)
 
 
-@pytest.mark.parametrize(("project", "folder"), [("default", "ch-1.primary.encode"), ("tv", "tv.ch-1.primary.encode")])
-def test_jobs_in_different_projects_have_different_directories(project: str, folder: str):
+@pytest.mark.parametrize(
+    ("project", "directory"), [("default", "ch-1.primary.encode"), ("tv", "tv.ch-1.primary.encode")]
+)
+def test_jobs_in_different_projects_have_different_directories(project: str, directory: str):
     start = a_start()
     start.project = project
-    assert from_wire(start).folder_name == folder
+    assert from_wire(start).directory_name == directory
 
 
 @pytest.mark.parametrize(

@@ -16,29 +16,29 @@ MIB = 1024 * 1024
 
 
 def output_settings(
-    folder: Path, *, keep: int = 50 * MIB, secrets: tuple[str, ...] = (), instance: str = "u.1.1"
+    directory: Path, *, keep: int = 50 * MIB, secrets: tuple[str, ...] = (), instance: str = "u.1.1"
 ) -> dict:
     facts = {"uid": "u", "instance": instance, "attempt": int(instance[-1])}
-    return {"folder": str(folder / "logs"), "keep": keep, "secrets": list(secrets), "facts": facts}
+    return {"folder": str(directory / "logs"), "keep": keep, "secrets": list(secrets), "facts": facts}
 
 
-def writer(folder: Path, **options: object) -> Writer:
-    instance_dir = folder / str(options.get("instance", "u.1.1"))
+def writer(directory: Path, **options: object) -> Writer:
+    instance_dir = directory / str(options.get("instance", "u.1.1"))
     instance_dir.mkdir(exist_ok=True)
-    return Writer(str(instance_dir), output_settings(folder, **options))
+    return Writer(str(instance_dir), output_settings(directory, **options))
 
 
-def written(folder: Path, *chunks: bytes, **options: object) -> Path:
+def written(directory: Path, *chunks: bytes, **options: object) -> Path:
     """Write the chunks, and return the instance's directory."""
-    log_writer = writer(folder, **options)
+    log_writer = writer(directory, **options)
     for chunk in chunks:
         log_writer.write(chunk)
     log_writer.finish()
-    return folder / str(options.get("instance", "u.1.1"))
+    return directory / str(options.get("instance", "u.1.1"))
 
 
-def text(folder: Path, **options: object) -> bytes:
-    files = logs.list_files(folder / "logs")
+def text(directory: Path, **options: object) -> bytes:
+    files = logs.list_files(directory / "logs")
     part = logs.read(files, **options)
     data = part.data
     while not part.at_end:

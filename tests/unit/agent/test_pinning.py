@@ -206,7 +206,7 @@ async def test_an_instance_of_an_older_agent_keeps_running_unpinned(node: Node) 
     order = sleeping(1, 1)
     async with node.supervisor(cores=len(ALLOWED) + 1) as supervisor:
         before = await start(supervisor, order)
-    (before.folder.path / pinning.FILE).unlink()
+    (before.directory.path / pinning.FILE).unlink()
     async with node.supervisor() as supervisor:
         after = find(supervisor, order)
         assert (after.facts.pid, affinity(after), after.facts.unpinned_reason) == (

@@ -17,7 +17,7 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import AGENT_FAULT, root_cause
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.launch import NotLaunched, launch
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import CommandExecutor
@@ -135,9 +135,9 @@ async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(t
 
 
 def test_a_shim_error_before_the_job_starts_is_reported_as_an_agent_fault(tmp_path: Path) -> None:
-    folder, cwd = InstanceDirectory(tmp_path), os.open(tmp_path, os.O_RDONLY)
+    directory, cwd = InstanceDirectory(tmp_path), os.open(tmp_path, os.O_RDONLY)
     try:
-        result = launch(folder, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800")
+        result = launch(directory, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800")
     finally:
         os.close(cwd)
     assert isinstance(result, NotLaunched)
@@ -170,10 +170,10 @@ async def test_a_new_job_waits_for_a_deleted_job_with_the_same_name_to_stop(tmp_
 async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tmp_path: Path) -> None:
     """The engine that holds a container's volumes is unavailable, and their removal cannot be recorded."""
     (tmp_path / "deleted-volumes").touch()
-    folder = InstanceDirectory(tmp_path / "instances" / "old-1-1")
-    folder.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
-    (folder.path / "job.json").write_text('{"pid": 0, "start_time": 1, "at": 1, "started": 1}')
-    (folder.path / "exit.json").write_text('{"code": 0, "signal": null, "at": 2, "ran_seconds": 1, "reason": ""}')
+    directory = InstanceDirectory(tmp_path / "instances" / "old-1-1")
+    directory.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
+    (directory.path / "job.json").write_text('{"pid": 0, "start_time": 1, "at": 1, "started": 1}')
+    (directory.path / "exit.json").write_text('{"code": 0, "signal": null, "at": 2, "ran_seconds": 1, "reason": ""}')
     async with a_node(tmp_path) as node:
         outcomes = [await node.supervisor.forget("default", JOB, "old"), await node.supervisor.start(touching("n"), {})]
         assert node.supervisor.list_job_directories() == [("default", JOB, "old")]

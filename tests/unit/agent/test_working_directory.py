@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
-from rmctl.agent.jobs import folders
+from rmctl.agent.jobs import directories
 
 NAME = "b.primary.j"
 
 
 def opened(jobs: Path, working_dir: str) -> str:
-    handle = folders.open_folder(jobs, NAME, working_dir)
+    handle = directories.open_directory(jobs, NAME, working_dir)
     try:
         return str(Path(f"/proc/self/fd/{handle}").readlink().relative_to(jobs))
     finally:
@@ -22,11 +22,11 @@ def opened(jobs: Path, working_dir: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("working_dir", "folder"),
+    ("working_dir", "directory"),
     [(".", NAME), ("", NAME), ("sub", f"{NAME}/sub"), ("./a//b/.", f"{NAME}/a/b"), ("a..b", f"{NAME}/a..b")],
 )
-def test_a_subdirectory_is_created_and_opened(tmp_path: Path, working_dir: str, folder: str):
-    assert (opened(tmp_path, working_dir), opened(tmp_path, working_dir)) == (folder, folder)
+def test_a_subdirectory_is_created_and_opened(tmp_path: Path, working_dir: str, directory: str):
+    assert (opened(tmp_path, working_dir), opened(tmp_path, working_dir)) == (directory, directory)
 
 
 @pytest.mark.req("B59")
@@ -44,7 +44,7 @@ def test_a_symlink_out_of_the_job_directory_is_not_followed(tmp_path: Path):
     (tmp_path / "jobs" / NAME).mkdir(parents=True)
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "jobs" / NAME / "link").symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(JobRejected, match="not a folder inside the job directory"):
+    with pytest.raises(JobRejected, match="not a directory inside the job directory"):
         opened(tmp_path / "jobs", "link/x")
     assert list((tmp_path / "elsewhere").iterdir()) == []
 
@@ -52,7 +52,7 @@ def test_a_symlink_out_of_the_job_directory_is_not_followed(tmp_path: Path):
 def test_a_path_through_a_regular_file_is_rejected(tmp_path: Path):
     (tmp_path / NAME).mkdir()
     (tmp_path / NAME / "file").touch()
-    with pytest.raises(JobRejected, match="not a folder inside the job directory"):
+    with pytest.raises(JobRejected, match="not a directory inside the job directory"):
         opened(tmp_path, "file")
 
 
@@ -61,5 +61,5 @@ def test_removing_a_directory_does_not_follow_symlinks(tmp_path: Path):
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "file").touch()
     (tmp_path / "jobs" / NAME / "link").symlink_to(tmp_path / "kept")
-    folders.remove_tree(tmp_path / "jobs" / NAME)
+    directories.remove_tree(tmp_path / "jobs" / NAME)
     assert (list((tmp_path / "jobs").iterdir()), (tmp_path / "kept" / "file").exists()) == ([], True)

@@ -12,7 +12,7 @@ import pytest
 
 from rmctl.api.agents.hello import Restored, StaleDatabase
 from rmctl.api.agents.join import PermissionDenied, Unauthenticated
-from rmctl.api.agents.messages import Hello, JobFolder
+from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.reports import MAX_TAKEOVERS, TAKEOVER_WINDOW_SECONDS, DuplicateAgents, Welcomed
 from rmctl.api.http.operations.diagnosis import describe_agents
 from rmctl.cli.diagnosis import connections
@@ -463,11 +463,11 @@ def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store:
 def test_the_hello_response_lists_the_directories_of_deleted_jobs(store: Store, facts: UnbatchedFacts):
     """This holds even if a new job has reused the name."""
     uid = a_job(store)
-    current, unknown = JobFolder("default", JOB.name, uid), JobFolder("default", JOB.name)
-    deleted, older = JobFolder("default", "b.primary.gone"), JobFolder("default", JOB.name, "an-older-uid")
+    current, unknown = JobDirectory("default", JOB.name, uid), JobDirectory("default", JOB.name)
+    deleted, older = JobDirectory("default", "b.primary.gone"), JobDirectory("default", JOB.name, "an-older-uid")
     welcome = facts.hello(a_hello(kept=(current, unknown, deleted, older)))
     assert isinstance(welcome, Welcomed)
-    assert (welcome.stale_folders, welcome.existing_jobs) == ((deleted, older), (uid, uid))
+    assert (welcome.stale_directories, welcome.existing_jobs) == ((deleted, older), (uid, uid))
 
 
 def test_an_orphan_counts_as_running_until_a_hello_omits_it(store: Store, facts: UnbatchedFacts):
@@ -486,14 +486,14 @@ def test_an_orphan_counts_as_running_until_a_hello_omits_it(store: Store, facts:
 
 
 def test_nodes_that_ran_a_job_are_notified_of_its_deletion(store: Store):
-    notified: list[tuple[str, JobFolder]] = []
-    facts = UnbatchedFacts(store, lambda node, folder: notified.append((node, folder)))
+    notified: list[tuple[str, JobDirectory]] = []
+    facts = UnbatchedFacts(store, lambda node, directory: notified.append((node, directory)))
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
     facts.report("node-a", 2, an_instance(uid, "exited"))
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, JOB)))
-    assert notified == [("node-a", JobFolder("default", JOB.name, uid))]
+    assert notified == [("node-a", JobDirectory("default", JOB.name, uid))]
 
 
 def test_a_report_about_a_deleted_job_is_not_tracked(store: Store):
@@ -501,15 +501,15 @@ def test_a_report_about_a_deleted_job_is_not_tracked(store: Store):
     facts = UnbatchedFacts(store)
     facts.hello(a_hello())
     facts.report("node-a", 1, an_instance("deleted", "exited"))
-    facts.hello(a_hello(instances=(an_instance("deleted"),), kept=(JobFolder("default", JOB.name, "deleted"),)))
-    assert facts._job_folders.remove("deleted") == frozenset()
+    facts.hello(a_hello(instances=(an_instance("deleted"),), kept=(JobDirectory("default", JOB.name, "deleted"),)))
+    assert facts._job_directories.remove("deleted") == frozenset()
 
 
 def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: UnbatchedFacts):
-    folders = (JobFolder("default", JOB.name, a_job(store)), JobFolder("default", "b.primary.gone", "gone"))
-    assert facts.find_stale_folders(folders) == folders[1:]
+    directories = (JobDirectory("default", JOB.name, a_job(store)), JobDirectory("default", "b.primary.gone", "gone"))
+    assert facts.find_stale_directories(directories) == directories[1:]
     store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
-    assert facts.find_stale_folders(folders) == ()
+    assert facts.find_stale_directories(directories) == ()
 
 
 @pytest.mark.parametrize(
@@ -530,7 +530,7 @@ def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
-    directories = (JobFolder("default", JOB.name, uid), JobFolder("default", "b.primary.later", "later"))
+    directories = (JobDirectory("default", JOB.name, uid), JobDirectory("default", "b.primary.later", "later"))
     response = facts.hello(a_hello(epoch=seen, kept=directories))
     assert isinstance(response, answer)
     assert [instance.state for instance in stored(store, uid)] == ["exited" if answer is Welcomed else "running"]

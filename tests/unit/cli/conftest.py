@@ -26,7 +26,7 @@ def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.fixture
 def api() -> Iterator[FakeApi]:
     """Uses a short path, because Unix socket paths are limited to 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, serving(Path(folder)) as server:
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, serving(Path(directory)) as server:
         yield server
 
 

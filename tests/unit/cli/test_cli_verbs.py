@@ -767,8 +767,8 @@ def test_server_stop_waits_until_the_data_directory_is_released(
 ) -> None:
     """The server closes its listeners before it checkpoints the WAL, and a restore in between would be unsafe."""
     polls: list[bool] = []
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, contextlib.ExitStack() as stack:
-        api = stack.enter_context(serving(Path(folder)))
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, contextlib.ExitStack() as stack:
+        api = stack.enter_context(serving(Path(directory)))
 
         def stop(_request: Request) -> Response:
             threading.Thread(target=stack.close).start()

@@ -104,8 +104,8 @@ def test_the_fleet_name_is_stable_and_unique_per_store(tmp_path: Path) -> None:
     clock = FakeClock()
     clouds = connect(parse(ServerSettings, {"data": "data", "aws": {}}, path="settings"))
     fleets = []
-    for folder in ("one", "one", "two"):
-        store = Store.open(tmp_path / folder, clock, WATCHES)
+    for directory in ("one", "one", "two"):
+        store = Store.open(tmp_path / directory, clock, WATCHES)
         (driver,) = drivers(clouds, store, clock, str)
         fleets.append(driver.fleet)
         store.close()

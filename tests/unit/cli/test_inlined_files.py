@@ -21,9 +21,9 @@ spec:
 """
 
 
-def load_files(folder: Path, source: str) -> Document:
-    (folder / "site.yaml").write_text(BUNDLE.replace("SOURCE", source), encoding="utf-8")
-    (manifest,) = load([str(folder / "site.yaml")])
+def load_files(directory: Path, source: str) -> Document:
+    (directory / "site.yaml").write_text(BUNDLE.replace("SOURCE", source), encoding="utf-8")
+    (manifest,) = load([str(directory / "site.yaml")])
     (entry,) = manifest.document["spec"]["jobs"]
     files: Document = entry["files"]
     return files
@@ -56,9 +56,9 @@ def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
         ("{from: none}", '.from: "none": no such file'),
         ("{from: .}", '.from: ".": cannot be read: is a directory'),
         ("{from: 5}", ".from: expected the path of a file"),
-        ("{from: ../x}", '.from: "../x" is outside of the folder of the manifest'),
-        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside of the folder of the manifest'),
-        ("{from: link}", '.from: "link" is outside of the folder of the manifest'),
+        ("{from: ../x}", '.from: "../x" is outside of the directory of the manifest'),
+        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside of the directory of the manifest'),
+        ("{from: link}", '.from: "link" is outside of the directory of the manifest'),
         ("{from: binary}", '.from: "binary" is not text: it contains a null character'),
         ("{from: latin}", '.from: "latin" is not text: it is not UTF-8 at byte 1'),
         ("{from: large}", '.from: "large": 257 KiB, at most 64 KiB in a bundle (256 KiB in a template)'),
@@ -66,15 +66,15 @@ def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
     ],
 )
 def test_a_file_that_cannot_be_inlined_is_reported_with_its_line(tmp_path: Path, source: str, line: str) -> None:
-    folder = tmp_path / "manifests"
-    folder.mkdir()
+    directory = tmp_path / "manifests"
+    directory.mkdir()
     (tmp_path / "outside").write_text("private", encoding="utf-8")
-    (folder / "link").symlink_to(tmp_path / "outside")
-    (folder / "binary").write_bytes(b"a\0b")
-    (folder / "latin").write_bytes(b"a\xe9")
-    (folder / "large").write_bytes(b"a" * (256 * 1024 + 1))
+    (directory / "link").symlink_to(tmp_path / "outside")
+    (directory / "binary").write_bytes(b"a\0b")
+    (directory / "latin").write_bytes(b"a\xe9")
+    (directory / "large").write_bytes(b"a" * (256 * 1024 + 1))
     with pytest.raises(BadManifest) as caught:
-        load_files(folder, source)
+        load_files(directory, source)
     (problem,) = caught.value.lines()
     position, _, message = problem.partition(": ")
     assert (position.rpartition("/")[2][:12], message) == ("site.yaml:7:", f"spec.jobs[0].files.conf/site.conf{line}")

@@ -60,8 +60,8 @@ job = {command = ["ship"], requirements = {requiredCapacity = 1}}
 NOT_ENABLED = "settings.nodeServices: node services are an experiment that is not enabled"
 
 
-def with_settings(folder: Path, text: str) -> ServerSettings:
-    file = folder / "server.toml"
+def with_settings(directory: Path, text: str) -> ServerSettings:
+    file = directory / "server.toml"
     file.write_text(text)
     return read({"data": "data"}, config=file, environment={})
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.main import main
-from rmctl.store.db.lock import lock_folder
+from rmctl.store.db.lock import lock_directory
 
 
 def test_the_hint_mentions_a_server_that_is_still_starting(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command = ["--server", f"unix:{tmp_path}/rmctl.sock", "get", "pools"]
-    lock = lock_folder(tmp_path)
+    lock = lock_directory(tmp_path)
     assert main(command) == 4
     expected = f"hint: a server (pid {os.getpid()}) is starting or stopping there: try again in a few seconds\n"
     assert capsys.readouterr().err.endswith(expected)

@@ -47,7 +47,7 @@ def problems(**fields: Any) -> list[str]:
         ),
         (
             {"image": "nginx", "container": {"volumes": {"/data": "../db"}}},
-            'container.volumes: "../db" is neither a folder such as /srv/data nor a name of a-z, 0-9, - and _',
+            'container.volumes: "../db" is neither a directory such as /srv/data nor a name of a-z, 0-9, - and _',
         ),
         (
             {"requirements": {"requiredHostPorts": ["8101:80/tcp", "8101/tcp"]}},

@@ -42,13 +42,13 @@ def path(site: Site) -> str:
 @pytest.fixture
 def wrapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A git wrapper that logs its arguments, and fails `worktree remove` while a file named `refuse` is next to it."""
-    folder = tmp_path / "bin"
-    folder.mkdir()
-    values = {"log": folder / "log", "refuse": folder / "refuse", "path": os.environ["PATH"]}
-    (folder / "git").write_text(WRAPPER.format(**values))
-    (folder / "git").chmod(stat.S_IRWXU)
-    monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-    return folder
+    directory = tmp_path / "bin"
+    directory.mkdir()
+    values = {"log": directory / "log", "refuse": directory / "refuse", "path": os.environ["PATH"]}
+    (directory / "git").write_text(WRAPPER.format(**values))
+    (directory / "git").chmod(stat.S_IRWXU)
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
+    return directory
 
 
 def test_worktree_is_applied_only_if_it_is_a_clean_checkout_of_the_commit(site: Site, path: str) -> None:
@@ -64,7 +64,7 @@ def test_worktree_is_applied_only_if_it_is_a_clean_checkout_of_the_commit(site: 
     assert observe(clone, path, second) == Absent()
 
 
-@pytest.mark.parametrize("other", ["a clone", "a folder in a clone", "a folder"])
+@pytest.mark.parametrize("other", ["a clone", "a directory in a clone", "a directory"])
 def test_directory_that_is_not_a_worktree_of_the_clone_is_replaced(site: Site, path: str, other: str) -> None:
     head = site.push(12, "first")
     make(str(site.clone), path, head, ref=REF)
@@ -74,7 +74,7 @@ def test_directory_that_is_not_a_worktree_of_the_clone_is_replaced(site: Site, p
         git(site.clone, "clone", "--quiet", str(site.origin), path)
         git(Path(path), "fetch", "--quiet", "origin", REF)
         git(Path(path), "checkout", "--quiet", "--detach", head)
-    elif other == "a folder in a clone":
+    elif other == "a directory in a clone":
         git(Path(path).parent, "init", "--quiet")
         Path(path).mkdir()
     else:
@@ -110,13 +110,13 @@ def test_clone_is_not_modified(site: Site, path: str) -> None:
     assert snapshot() == before
 
 
-@pytest.mark.parametrize("left", ["all", "no folder", "no link", "a link elsewhere", "locked", "nothing"])
+@pytest.mark.parametrize("left", ["all", "no directory", "no link", "a link elsewhere", "locked", "nothing"])
 def test_removal_cleans_up_a_worktree_in_any_state(site: Site, path: str, tmp_path: Path, left: str) -> None:
     clone = str(site.clone)
     make(clone, path, site.push(12, "first"), ref=REF)
     elsewhere = tmp_path / "elsewhere"
     match left:
-        case "no folder":
+        case "no directory":
             Path(path).rename(elsewhere)
         case "a link elsewhere":
             Path(path).rename(elsewhere)
@@ -130,7 +130,7 @@ def test_removal_cleans_up_a_worktree_in_any_state(site: Site, path: str, tmp_pa
     assert observe_removal(clone, path) == (Applied(path) if left == "nothing" else Absent())
     assert (remove(clone, path), observe_removal(clone, path)) == (Applied(path), Applied(path))
     assert (site.worktrees, Path(path).parent.exists()) == ([], False)
-    assert elsewhere.exists() == ("where" in left or left == "no folder")
+    assert elsewhere.exists() == ("where" in left or left == "no directory")
 
 
 def test_failed_removal_reports_the_git_error(site: Site, path: str, wrapped: Path) -> None:

@@ -92,9 +92,11 @@ def test_write_with_an_unknown_outcome_is_followed_by_the_current_content() -> N
 def test_rejected_write_stalls_the_job_without_interrupting_it() -> None:
     env = served()
     env.spec(files=files(a="2")).run()
-    env.respond("files/1/1/2", "rejected", code="JOB_REJECTED_NO_PROGRAM", error='files: "a" is a folder on this node')
+    env.respond(
+        "files/1/1/2", "rejected", code="JOB_REJECTED_NO_PROGRAM", error='files: "a" is a directory on this node'
+    )
     env.run()
-    problem = 'files: "a" is a folder on this node. Correct that; '
+    problem = 'files: "a" is a directory on this node. Correct that; '
     problem += "`rmctl restart ch/primary/web` starts with the new ones"
     assert env.condition_tuple("Stalled") == ("True", "FilesRefused", problem)
     assert env.condition_tuple() == ("False", "FilesRefused", f"runs on node-a with its old files: {problem}")

@@ -83,10 +83,10 @@ def test_node_that_never_connected_suggests_the_join_command() -> None:
 
 
 def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
-    env = NodeStage(facts=facts(problem="the folder of its agent, /srv/a, is gone"))
+    env = NodeStage(facts=facts(problem="the directory of its agent, /srv/a, is gone"))
     env.run()
     remedy = "Stop the agent, and start it anew with the command of `rmctl node join node-a`"
-    message = f"cannot run jobs: the folder of its agent, /srv/a, is gone. {remedy}"
+    message = f"cannot run jobs: the directory of its agent, /srv/a, is gone. {remedy}"
     assert env.condition_tuple() == ("False", "AgentFailed", message)
     assert env.condition_tuple("Schedulable") == (
         "False",

@@ -46,8 +46,8 @@ TIMED_OUT = "did not answer within 1s, and is not called for 1m"
 class PluginHarness:
     """A plugin host for a single file, with a manual clock."""
 
-    def __init__(self, folder: Path, text: str, limits: PluginLimits) -> None:
-        self.path = folder / "plugin.py"
+    def __init__(self, directory: Path, text: str, limits: PluginLimits) -> None:
+        self.path = directory / "plugin.py"
         self.path.write_text(HEAD + text)
         self.now = 1000.0
         self.host = PluginHost([str(self.path)], lambda: self.now, limits)

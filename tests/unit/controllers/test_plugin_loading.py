@@ -17,20 +17,20 @@ same = racks
 """
 
 
-def a_file(folder: Path, text: str = RACKS) -> str:
-    path = folder / f"plugin{len(list(folder.iterdir()))}.py"
+def a_file(directory: Path, text: str = RACKS) -> str:
+    path = directory / f"plugin{len(list(directory.iterdir()))}.py"
     path.write_text(text)
     return str(path)
 
 
-def an_entry_point(folder: Path, target: str, text: str = RACKS) -> None:
+def an_entry_point(directory: Path, target: str, text: str = RACKS) -> None:
     """Lay out an entry point the way an installed package does."""
-    (folder / "racks_of_ours.py").write_text(text)
-    (folder / "racks_of_ours-1.dist-info").mkdir()
-    (folder / "racks_of_ours-1.dist-info" / "METADATA").write_text(
+    (directory / "racks_of_ours.py").write_text(text)
+    (directory / "racks_of_ours-1.dist-info").mkdir()
+    (directory / "racks_of_ours-1.dist-info" / "METADATA").write_text(
         "Metadata-Version: 2.1\nName: racks-of-ours\nVersion: 1\n"
     )
-    (folder / "racks_of_ours-1.dist-info" / "entry_points.txt").write_text(f"[rmctl.placement]\nours = {target}\n")
+    (directory / "racks_of_ours-1.dist-info" / "entry_points.txt").write_text(f"[rmctl.placement]\nours = {target}\n")
 
 
 def refusal(*files: str) -> str:

@@ -30,9 +30,9 @@ def reconcile(ctx, resource):
 """
 
 
-def put(folder: Path, name: str, text: str | None = None) -> Path:
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{name}.resource_manager.py"
+def put(directory: Path, name: str, text: str | None = None) -> Path:
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{name}.resource_manager.py"
     path.write_text(MINIMAL.format(name=name) if text is None else text)
     return path
 
@@ -43,11 +43,11 @@ def test_project_files_take_precedence_over_user_files(tmp_path: Path) -> None:
     mine = put(user / "resource-managers", "gadget")
     shared = put(user / "resource-managers", "lamp")
     own = put(project / ".rm" / "resource-managers", "gadget")
-    folders = SearchPath(user, {"acme": project})
-    assert dict(folders.find_files("acme").files) == {"gadget": own, "lamp": shared}
-    assert dict(folders.find_files("other").files) == {"gadget": mine, "lamp": shared}
-    assert folders.kinds() == {"gadget", "lamp"}
-    assert folders.editable_directories() == (own.parent, shared.parent)
+    directories = SearchPath(user, {"acme": project})
+    assert dict(directories.find_files("acme").files) == {"gadget": own, "lamp": shared}
+    assert dict(directories.find_files("other").files) == {"gadget": mine, "lamp": shared}
+    assert directories.kinds() == {"gadget", "lamp"}
+    assert directories.editable_directories() == (own.parent, shared.parent)
 
 
 @pytest.mark.req("T47", "CC6")
@@ -59,7 +59,7 @@ def test_file_with_an_invalid_or_reserved_kind_name_is_rejected(tmp_path: Path, 
 
 
 @pytest.fixture
-def folders(tmp_path: Path) -> Iterator[SearchPath]:
+def directories(tmp_path: Path) -> Iterator[SearchPath]:
     """Directories that are rescanned whenever an unknown kind is looked up, as in a running server."""
     search_path = SearchPath(tmp_path)
     seeker = Definitions(search_path, RunnerPool(RunnerLimits(), None, lambda: 0.0)).refresh
@@ -69,29 +69,29 @@ def folders(tmp_path: Path) -> Iterator[SearchPath]:
 
 
 @pytest.mark.req("T47", "CC6")
-def test_file_added_later_is_found_when_its_kind_is_looked_up(folders: SearchPath, tmp_path: Path) -> None:
+def test_file_added_later_is_found_when_its_kind_is_looked_up(directories: SearchPath, tmp_path: Path) -> None:
     assert registry.kind_named("latecomer") is None
     put(tmp_path / "resource-managers", "latecomer")
     kind = registry.kind_named("latecomers")
     assert kind is not None
-    assert (kind.name, folders.kinds()) == ("latecomer", {"latecomer"})
+    assert (kind.name, directories.kinds()) == ("latecomer", {"latecomer"})
 
 
 @pytest.mark.req("T47", "CC6")
-def test_file_with_a_reserved_name_is_not_registered(folders: SearchPath, tmp_path: Path) -> None:
+def test_file_with_a_reserved_name_is_not_registered(directories: SearchPath, tmp_path: Path) -> None:
     path = put(tmp_path / "resource-managers", "metrics")
-    assert (registry.kind_named("metrics"), folders.paths()) == (None, frozenset())
-    assert folders.find_files("default").rejected == {
+    assert (registry.kind_named("metrics"), directories.paths()) == (None, frozenset())
+    assert directories.find_files("default").rejected == {
         path: f"{path}: the name metrics is reserved by rmctl: choose another one"
     }
 
 
 @pytest.mark.req("T47", "CC6")
 def test_files_without_the_suffix_are_ignored(tmp_path: Path) -> None:
-    folder = tmp_path / "resource-managers"
-    folder.mkdir()
-    (folder / "notes.py").write_text("")
-    (folder / "gadget.resource_manager.py.bak").write_text("")
+    directory = tmp_path / "resource-managers"
+    directory.mkdir()
+    (directory / "notes.py").write_text("")
+    (directory / "gadget.resource_manager.py.bak").write_text("")
     listing = SearchPath(tmp_path).find_files("default")
     assert (dict(listing.files), dict(listing.rejected)) == ({}, {})
 
@@ -126,12 +126,12 @@ def test_invalid_file_is_rejected_with_the_reason(tmp_path: Path, text: str, why
 
 @pytest.mark.req("T47")
 def test_non_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
-    pipe, folder = (tmp_path / f"{name}.resource_manager.py" for name in ("pipe", "folder"))
+    pipe, directory = (tmp_path / f"{name}.resource_manager.py" for name in ("pipe", "directory"))
     os.mkfifo(pipe)
-    folder.mkdir()
+    directory.mkdir()
     endless = tmp_path / "endless.resource_manager.py"
     endless.symlink_to("/dev/zero")
-    for path in (pipe, folder, endless):
+    for path in (pipe, directory, endless):
         with pytest.raises(InvalidDefinition, match="is not a regular file"):
             source(path)
 

@@ -110,9 +110,9 @@ def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path
 def test_new_sibling_module_enqueues_the_resources_of_the_kind(tmp_path: Path) -> None:
     clock = FakeClock()
     store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
-    folder, ref = tmp_path / "resource-managers", Ref("clock", "c", "default")
-    folder.mkdir()
-    (folder / "clock.resource_manager.py").touch()
+    directory, ref = tmp_path / "resource-managers", Ref("clock", "c", "default")
+    directory.mkdir()
+    (directory / "clock.resource_manager.py").touch()
     store.write(lambda tx: resources.create(tx, ref, {}))
     watch = FileWatch(store, clock, SearchPath(tmp_path), {})
     watch.check_files()
@@ -120,7 +120,7 @@ def test_new_sibling_module_enqueues_the_resources_of_the_kind(tmp_path: Path) -
     watch.check_files()
     with store.read() as tx:
         assert queue.list_all(tx) == ()
-    (folder / "shared.py").touch()
+    (directory / "shared.py").touch()
     watch.check_files()
     with store.read() as tx:
         assert [row.name for row in queue.list_all(tx)] == [ref.name]

@@ -71,7 +71,7 @@ class Story:
         return () if stored is None else stored.finalizers
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The worktree of the most recent run."""
         return Path(self.trial.runs(KEY)[-1].input["worktree"])
 
@@ -92,12 +92,12 @@ def story(trial: Trial, forge: InMemoryForge, site: Site) -> Story:
 
 def test_review_gets_a_worktree_at_the_head_which_is_removed_after_the_merge(story: Story, site: Site) -> None:
     story.apply()
-    assert ((story.folder / PAGE).read_text(), git(story.folder, "rev-parse", "HEAD")) == ("first", story.head)
-    assert (story.folder.parent, site.worktrees) == (site.clone.parent / "site.worktrees", [story.folder])
+    assert ((story.directory / PAGE).read_text(), git(story.directory, "rev-parse", "HEAD")) == ("first", story.head)
+    assert (story.directory.parent, site.worktrees) == (site.clone.parent / "site.worktrees", [story.directory])
     assert story.finalizers == (FINALIZER,)
     story.end()
     assert (story.ready, story.condition("WorktreeRemoved")) == ("True/Merged", "True/Removed")
-    assert (site.worktrees, story.folder.parent.exists(), story.finalizers) == ([], False, ())
+    assert (site.worktrees, story.directory.parent.exists(), story.finalizers) == ([], False, ())
     assert story.effects == [
         ("git-worktree", "applied"), ("git-worktree-removal", "applied"), ("github-merge", "applied"),
     ]  # fmt: skip
@@ -114,13 +114,13 @@ def test_finalizer_is_added_before_the_worktree_is_created(story: Story, site: S
 
 def test_dirty_worktree_is_reset_to_a_new_head(story: Story, site: Site) -> None:
     story.apply()
-    before = story.folder
+    before = story.directory
     (before / PAGE).write_text("changed")
     (before / "litter").write_text("x")
     story.end(approved=False)
     story.push("second")
     story.apply()
-    assert (story.folder, site.worktrees) == (before, [before])
+    assert (story.directory, site.worktrees) == (before, [before])
     assert sorted(path.name for path in before.iterdir()) == [".git", PAGE]
     assert (before / PAGE).read_text() == "second"
 
@@ -130,15 +130,15 @@ def test_each_run_gets_a_clean_worktree(story: Story, forge: InMemoryForge) -> N
     forge.check_results = Checks(failed=("test",))
     story.apply(maxRepairs=5)
     for _ in range(2):
-        assert (story.folder / PAGE).read_text() == "first"
-        (story.folder / PAGE).write_text("half a repair")
+        assert (story.directory / PAGE).read_text() == "first"
+        (story.directory / PAGE).write_text("half a repair")
         story.trial.fail(KEY, story.trial.runs(KEY)[-1].key, "no idea")
         story.trial.run_for(60)
     forge.check_results = Checks(passed=("test",))
     story.trial.fail(KEY, story.trial.runs(KEY)[-1].key, "no idea")
     story.trial.run_for(60)
     assert [run.workflow for run in story.trial.runs(KEY)] == [*["repair-pull-request"] * 3, "read-it"]
-    assert (story.folder / PAGE).read_text() == "first"
+    assert (story.directory / PAGE).read_text() == "first"
 
 
 def test_active_run_keeps_its_worktree_when_the_head_changes(story: Story, site: Site) -> None:
@@ -146,10 +146,10 @@ def test_active_run_keeps_its_worktree_when_the_head_changes(story: Story, site:
     story.push("second")
     story.apply()
     story.trial.run_for(120)
-    assert ((story.folder / PAGE).read_text(), len(story.trial.runs(KEY))) == ("first", 1)
+    assert ((story.directory / PAGE).read_text(), len(story.trial.runs(KEY))) == ("first", 1)
     assert story.message.startswith("waiting for review:1:")
     story.end()
-    assert ((story.folder / PAGE).read_text(), len(story.trial.runs(KEY))) == ("second", 2)
+    assert ((story.directory / PAGE).read_text(), len(story.trial.runs(KEY))) == ("second", 2)
 
 
 def test_worktree_outlives_an_external_merge_until_the_run_ends(story: Story, forge: InMemoryForge) -> None:
@@ -157,9 +157,9 @@ def test_worktree_outlives_an_external_merge_until_the_run_ends(story: Story, fo
     forge.pull = replace(forge.pull, merged=True, merge_sha="c" * 40)
     story.trial.run_for(60)
     assert (story.ready, story.condition("WorktreeRemoved")) == ("True/Merged", "False/InUse")
-    assert story.folder.exists()
+    assert story.directory.exists()
     story.end()
-    assert (story.folder.exists(), story.finalizers) == (False, ())
+    assert (story.directory.exists(), story.finalizers) == (False, ())
 
 
 @pytest.mark.req("T33", "T34")
@@ -167,14 +167,14 @@ def test_worktree_outlives_an_external_merge_until_the_run_ends(story: Story, fo
 def test_unrecorded_worktree_is_adopted_if_complete_and_recreated_if_not(story: Story, site: Site, harm: str) -> None:
     with story.trial.crash_after(f"worktree:1:0:{story.head}:review:1:{story.head}"):
         story.apply()
-    (folder,) = site.worktrees
+    (directory,) = site.worktrees
     assert story.effects[0][1] != "applied"
-    before = folder.stat().st_ino, (folder / PAGE).stat().st_mtime_ns
+    before = directory.stat().st_ino, (directory / PAGE).stat().st_mtime_ns
     if harm == "half":
-        (folder / PAGE).unlink()
+        (directory / PAGE).unlink()
     story.trial.run_for(60)
-    after = folder.stat().st_ino, (folder / PAGE).stat().st_mtime_ns
-    assert (after == before, (folder / PAGE).read_text()) == (harm == "none", "first")
+    after = directory.stat().st_ino, (directory / PAGE).stat().st_mtime_ns
+    assert (after == before, (directory / PAGE).read_text()) == (harm == "none", "first")
     assert (story.effects, len(story.trial.runs(KEY))) == ([("git-worktree", "applied")], 1)
 
 
@@ -194,19 +194,19 @@ def test_unrecorded_removal_is_recovered_not_repeated(story: Story, site: Site) 
 @pytest.mark.parametrize("harm", ["none", "missing", "dirty", "no longer one", "a file"])
 def test_deletion_removes_the_worktree(story: Story, site: Site, harm: str) -> None:
     story.apply()
-    folder = story.folder
+    directory = story.directory
     if harm != "none":
-        (folder / "litter").write_text("x")
+        (directory / "litter").write_text("x")
     if harm in ("missing", "a file"):
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     if harm == "a file":
-        folder.write_text("x")
+        directory.write_text("x")
     if harm == "no longer one":
-        (folder / ".git").unlink()
+        (directory / ".git").unlink()
     story.trial.delete(KEY)
     story.trial.run_for(60)
     assert story.trial.get(KEY) is None
-    assert (site.worktrees, folder.exists(), site.clone.exists()) == ([], False, True)
+    assert (site.worktrees, directory.exists(), site.clone.exists()) == ([], False, True)
 
 
 def test_deletion_cancels_the_run_before_removing_the_worktree(story: Story) -> None:
@@ -214,7 +214,7 @@ def test_deletion_cancels_the_run_before_removing_the_worktree(story: Story) -> 
     (run,) = story.trial.runs(KEY)
     story.trial.delete(KEY)
     story.trial.run()
-    assert (story.trial.runs(KEY)[0].state, story.folder.exists()) == ("failed", True)
+    assert (story.trial.runs(KEY)[0].state, story.directory.exists()) == ("failed", True)
     story.trial.run_for(4)
     assert Path(run.input["worktree"]).exists()
     story.trial.run_for(1)
@@ -233,7 +233,7 @@ def test_deletion_removes_an_unrecorded_worktree(story: Story, site: Site) -> No
 @pytest.mark.parametrize("harm", ["removed", "no repository"])
 def test_missing_clone_does_not_block_cleanup(story: Story, site: Site, harm: str) -> None:
     story.apply()
-    folder = story.folder
+    directory = story.directory
     shutil.rmtree(site.clone)
     if harm == "no repository":
         site.clone.mkdir()
@@ -243,14 +243,14 @@ def test_missing_clone_does_not_block_cleanup(story: Story, site: Site, harm: st
     (gone,) = (condition for condition in stored.conditions if condition.type == "WorktreeRemoved")
     assert (gone.status, gone.reason, str(site.clone) in gone.message) == ("True", "CloneGone", True)
     assert any(event.startswith(f"CloneGone: {site.clone}: ") for event in story.trial.events(KEY))
-    assert (story.ready, story.finalizers, folder.exists()) == ("True/Merged", (), False)
+    assert (story.ready, story.finalizers, directory.exists()) == ("True/Merged", (), False)
 
 
 def test_unusable_checkout_is_reported_until_it_becomes_a_clone(story: Story, site: Site, tmp_path: Path) -> None:
     other = tmp_path / "other"
     story.apply(checkout=str(other))
     assert story.ready == "False/CheckoutUnusable"
-    assert story.message == f"spec.checkout: {other} is not a usable clone: there is no such folder"
+    assert story.message == f"spec.checkout: {other} is not a usable clone: there is no such directory"
     (site.clone / "below").mkdir()
     story.apply(checkout=str(site.clone / "below"))
     assert story.message.startswith(f"spec.checkout: {site.clone}/below is not a usable clone: fatal: not a git")
@@ -258,7 +258,7 @@ def test_unusable_checkout_is_reported_until_it_becomes_a_clone(story: Story, si
     story.apply(checkout=str(other))
     git(tmp_path, "clone", "--quiet", str(site.origin), str(other))
     story.trial.run_for(300)
-    assert (story.ready, (story.folder / PAGE).read_text()) == ("False/Reviewing", "first")
+    assert (story.ready, (story.directory / PAGE).read_text()) == ("False/Reviewing", "first")
 
 
 @pytest.mark.parametrize("wrong", ["site", "../site", "/srv/../site", "/", "", "/srv/a\nb"])
@@ -278,13 +278,13 @@ def test_fetch_failure_is_reported_and_retried(story: Story, site: Site) -> None
     assert tries < len(story.effects) < 9
     away.rename(site.origin)
     story.trial.run_for(120)
-    assert (story.ready, (story.folder / PAGE).read_text()) == ("False/Reviewing", "first")
+    assert (story.ready, (story.directory / PAGE).read_text()) == ("False/Reviewing", "first")
 
 
 def test_a_clones_only_remote_may_have_any_name(story: Story, site: Site) -> None:
     git(site.clone, "remote", "rename", "origin", "upstream")
     story.apply()
-    assert (story.ready, (story.folder / PAGE).read_text()) == ("False/Reviewing", "first")
+    assert (story.ready, (story.directory / PAGE).read_text()) == ("False/Reviewing", "first")
 
 
 def test_a_clone_with_several_remotes_needs_one_called_origin(story: Story, site: Site) -> None:
@@ -305,7 +305,7 @@ def test_changing_the_checkout_recovers_from_an_unusable_clone(story: Story, sit
     assert story.ready == "False/NoWorktree"
     story.apply()
     story.trial.run_for(60)
-    assert (story.ready, site.worktrees) == ("False/Repairing", [story.folder])
+    assert (story.ready, site.worktrees) == ("False/Repairing", [story.directory])
     assert not (tmp_path / "other.worktrees").exists()
 
 
@@ -317,7 +317,7 @@ def test_worktree_follows_the_checkout_and_is_removed_when_it_is_unset(
     story.apply()
     story.end(approved=False)
     story.apply(checkout=str(other))
-    assert (site.worktrees, story.folder.parent.name) == ([], "other.worktrees")
+    assert (site.worktrees, story.directory.parent.name) == ([], "other.worktrees")
     story.end(approved=False)
     story.apply(checkout=None)
     assert (story.finalizers, (tmp_path / "other.worktrees").exists()) == ((), False)
@@ -337,9 +337,9 @@ def test_resources_sharing_a_clone_get_separate_worktrees(story: Story, site: Si
         story.trial.apply(key, {**spec, "number": 13})
         story.trial.run()
     theirs = [Path(story.trial.runs(key)[-1].input["worktree"]) for key in ("acme/site#13", "again")]
-    assert [(path / PAGE).read_text() for path in (story.folder, *theirs)] == ["first", "other", "other"]
-    assert len({story.folder, *theirs}) == 3
+    assert [(path / PAGE).read_text() for path in (story.directory, *theirs)] == ["first", "other", "other"]
+    assert len({story.directory, *theirs}) == 3
     story.trial.delete("again")
     story.trial.run_for(60)
-    assert sorted(site.worktrees) == sorted([by_hand, story.folder, theirs[0]])
-    assert all(path.exists() for path in (story.folder, theirs[0]))
+    assert sorted(site.worktrees) == sorted([by_hand, story.directory, theirs[0]])
+    assert all(path.exists() for path in (story.directory, theirs[0]))

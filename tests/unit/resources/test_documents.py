@@ -71,8 +71,8 @@ def from_request(form: str, text: str) -> Any:
     return (load_json if form == "json" else load_yaml)(text.encode())
 
 
-def from_file(folder: Path, form: str, text: str) -> list[Any]:
-    path = folder / f"file.{form}"
+def from_file(directory: Path, form: str, text: str) -> list[Any]:
+    path = directory / f"file.{form}"
     path.write_text(text, encoding="utf-8")
     return [manifest.document for manifest in load([str(path)])]
 

@@ -23,9 +23,9 @@ from tests.support.fake_environment import FakeClock
 
 
 class Harness:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.clock = FakeClock()
-        self.store = Store.open(folder, self.clock, WATCHES)
+        self.store = Store.open(directory, self.clock, WATCHES)
         self.housekeeping = Housekeeping(self.store, self.clock, Retention(), CHORES)
 
     def add(self, kind: str, name: str, spec: dict[str, object], **status: object) -> Ref:

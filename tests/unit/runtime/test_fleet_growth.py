@@ -47,8 +47,8 @@ def counted(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, int
     return {nodes: _count(tmp_path_factory.mktemp("fleet"), nodes) for nodes in (FEW, MANY)}
 
 
-def _count(folder: Path, nodes: int) -> dict[str, int]:
-    with closing(SingleThreadedServer(folder, nodes)) as server:
+def _count(directory: Path, nodes: int) -> dict[str, int]:
+    with closing(SingleThreadedServer(directory, nodes)) as server:
         counts = {"start": calls(lambda: server.run(1))}
         huge = a_bundle(a_job_entry("j", requirements={"requiredCapacity": 100}), pool="default")
         server.store.write(lambda tx: resources.create(tx, Ref("bundle", "huge", "default"), huge))

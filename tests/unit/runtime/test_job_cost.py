@@ -15,7 +15,7 @@ from sqlalchemy import event
 from benchmarks.floor import measure_floor, recorded
 from benchmarks.one_thread import SingleThreadedServer
 from rmctl.api.agents.instances import START_RESULT_WAIT_SECONDS
-from rmctl.api.agents.messages import Hello, JobFolder
+from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
@@ -103,7 +103,7 @@ def test_a_reconnecting_node_costs_no_per_job_statements(way: SingleThreadedServ
     way.clock.time += 1
     with way.store.read() as tx:
         inventory, instances = nodes.facts(tx, "node-0").inventory, nodes.list_instances(tx)
-    retained = tuple(JobFolder("default", instance.job, instance.uid) for instance in instances)
+    retained = tuple(JobDirectory("default", instance.job, instance.uid) for instance in instances)
     hello = Hello("node-0", "boot", inventory, instances=instances, kept=retained, credential=credential_of("node-0"))
     reconciles = way.passes.reconcile_count
     with recorded(way.store) as statements:

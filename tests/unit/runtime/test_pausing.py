@@ -53,9 +53,9 @@ class HealthyController:
 class Harness:
     """A pool, a node, a bundle and its job, with a reconcile loop."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.clock = FakeClock()
-        self.store = Store.open(folder, self.clock, WATCHES)
+        self.store = Store.open(directory, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.controllers = {kind: HealthyController(kind) for kind in ("pool", "node", "bundle", "job")}

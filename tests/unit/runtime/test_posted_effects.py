@@ -53,9 +53,9 @@ class PostingDriver:
 
 
 class Harness:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.clock, self.driver = WriterOnlyClock(), PostingDriver()
-        self.store = Store.open(folder, self.clock, WATCHES)
+        self.store = Store.open(directory, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.workers = EffectWorkers(

@@ -34,9 +34,9 @@ class WriterOnlyClock(FrozenClock):
 class Cycle:
     """Ten settled keys and an idle runtime."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         clock = WriterOnlyClock()
-        self.store = Store.open(folder, clock, WATCHES)
+        self.store = Store.open(directory, clock, WATCHES)
         self.store.write(lambda tx: [resources.create(tx, key, a_pool()) for key in KEYS])
         self.store.write(lambda tx: [queue.remove(tx, key) for key in KEYS])
         fleet = Fleet(self.store)

@@ -42,8 +42,8 @@ def count(store: PostgresStore) -> int:
         return meta.find(tx, "count")
 
 
-def opened(url: str, folder: Path, limits: Limits = postgres.DEFAULT_LIMITS) -> closing[PostgresStore]:
-    return closing(postgres.open_store(url, folder, Threads(), limits=limits))
+def opened(url: str, directory: Path, limits: Limits = postgres.DEFAULT_LIMITS) -> closing[PostgresStore]:
+    return closing(postgres.open_store(url, directory, Threads(), limits=limits))
 
 
 def read_concurrently(store: PostgresStore, readers: int) -> list[int]:
@@ -162,7 +162,7 @@ def test_a_former_primary_that_comes_back_is_never_used(tmp_path: Path) -> None:
         old = stack.enter_context(closing(postgres.Postgres("fsync = off")))
         new = stack.enter_context(closing(postgres.Postgres(replica_of=old)))
         old.configure("synchronous_standby_names", "*")
-        url = f"{old.url()},{new.folder}"
+        url = f"{old.url()},{new.directory}"
         with opened(url, tmp_path / "a") as store:
             stopped = []
             store.on_out_of_step = stopped.append
@@ -178,7 +178,7 @@ def test_a_former_primary_that_comes_back_is_never_used(tmp_path: Path) -> None:
 
             new.crash()
             for call in (lambda: count(store), lambda: store.write(count_up)):
-                with pytest.raises(Failed, match=f"{old.folder}: it is a former primary"):
+                with pytest.raises(Failed, match=f"{old.directory}: it is a former primary"):
                     call()
             new.start()
             assert (store.write(count_up), stopped) == (4, [])
@@ -187,7 +187,7 @@ def test_a_former_primary_that_comes_back_is_never_used(tmp_path: Path) -> None:
             assert count(store) == 4
         assert backups.make(open_engine(url), tmp_path / "backup.db").rows["resources"] == 1
         new.crash()
-        with pytest.raises(Refused, match=f"{new.folder} may have them. Bring that host back") as caught:
+        with pytest.raises(Refused, match=f"{new.directory} may have them. Bring that host back") as caught:
             postgres.open_store(url, tmp_path / "a", Threads())
         assert "restore" not in str(caught.value)
 

@@ -83,18 +83,18 @@ def run(code: str, *words: Path, **environment: str) -> subprocess.CompletedProc
 @pytest.fixture
 def newer(tmp_path: Path) -> Path:
     """The migrations directory of a release with one more schema version."""
-    folder = tmp_path / "migrations"
-    shutil.copytree(ROOT / "migrations", folder, ignore=shutil.ignore_patterns("__pycache__"))
-    (folder / "versions" / "0014_for_the_test.py").write_text(SECOND)
-    return folder
+    directory = tmp_path / "migrations"
+    shutil.copytree(ROOT / "migrations", directory, ignore=shutil.ignore_patterns("__pycache__"))
+    (directory / "versions" / "0014_for_the_test.py").write_text(SECOND)
+    return directory
 
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
     """The data directory of a killed server, with some writes only in the WAL."""
-    folder = tmp_path / "data"
-    assert run(FILL, folder).returncode == -9
-    return folder
+    directory = tmp_path / "data"
+    assert run(FILL, directory).returncode == -9
+    return directory
 
 
 def schema(data: Path) -> str:
@@ -271,8 +271,8 @@ def test_a_database_that_lost_nothing_opens(data: Path, clock: FakeClock, treat:
 
 
 def test_the_install_path_may_contain_special_characters(newer: Path, tmp_path: Path) -> None:
-    folder = newer.rename(tmp_path / "a%2Fb #c?")
-    assert Schema(folder).head == "0014"
+    directory = newer.rename(tmp_path / "a%2Fb #c?")
+    assert Schema(directory).head == "0014"
 
 
 def test_a_restored_file_is_the_newest_backup(data: Path, clock: FakeClock, tmp_path: Path) -> None:
@@ -340,12 +340,12 @@ def test_two_backups_are_retained_per_schema(store: Store, tmp_path: Path) -> No
     assert [path.name for path in backup_files(tmp_path)] == [f"schema-0005-{at}.db" for at in (200, 300)]
 
 
-def released(folder: Path, version: str) -> Path:
+def released(directory: Path, version: str) -> Path:
     """Creates a data directory from the database dump of a release with this schema version."""
-    folder.mkdir()
-    with closing(sqlite3.connect(folder / "state.db")) as file:
+    directory.mkdir()
+    with closing(sqlite3.connect(directory / "state.db")) as file:
         file.executescript((ROOT / "tests" / "data" / f"schema-{version}.sql").read_text())
-    return folder
+    return directory
 
 
 def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:

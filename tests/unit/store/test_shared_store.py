@@ -53,7 +53,7 @@ def b(a: PostgresStore, tmp_path: Path, clock: FakeClock) -> Iterator[PostgresSt
 
 
 def join(store: PostgresStore, clock: FakeClock) -> Membership:
-    membership = Membership(store, clock, servers.Server(store.server, store.folder.name, "", "", clock.now()))
+    membership = Membership(store, clock, servers.Server(store.server, store.directory.name, "", "", clock.now()))
     membership.renew()
     return membership
 
@@ -260,7 +260,7 @@ def test_a_workflow_stays_on_one_server_until_that_server_is_lost(a, b, clock) -
 
 
 def test_a_server_with_another_key_cannot_join_and_destroys_no_secret(a, b, clock) -> None:
-    right, wrong = (SealedSecrets(store, store.folder, clock.token) for store in (a, b))
+    right, wrong = (SealedSecrets(store, store.directory, clock.token) for store in (a, b))
     a.write(right.join)
     join(a, clock)
     right.put("default", "shop", "word", "plum")

@@ -26,14 +26,14 @@ def test_a_second_server_is_rejected_with_the_pid_of_the_first(store: Store, clo
     import os
 
     with pytest.raises(Refused, match=rf"another server \(pid {os.getpid()}\) owns "):
-        Store.open(store.folder, clock, WATCHES)
+        Store.open(store.directory, clock, WATCHES)
 
 
 @pytest.mark.req("CV1")
 def test_a_second_server_is_rejected_even_without_the_lock_file(store: Store, clock: FakeClock) -> None:
-    (store.folder / "lock").unlink()
+    (store.directory / "lock").unlink()
     with pytest.raises(Refused, match=r"another server \(pid unknown\) owns "):
-        Store.open(store.folder, clock, WATCHES)
+        Store.open(store.directory, clock, WATCHES)
 
 
 @pytest.mark.req("CR9")
@@ -53,14 +53,14 @@ def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: FakeClock) 
 
 @pytest.mark.parametrize("name", ["w?d", "x%2Fy", "C#", "a b&c=d;e"])
 def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: FakeClock, name: str) -> None:
-    folder = tmp_path / name
+    directory = tmp_path / name
     for _ in range(2):
-        store = Store.open(folder, clock, WATCHES)
-        assert (folder / "state.db").stat().st_mode & 0o777 == 0o600
+        store = Store.open(directory, clock, WATCHES)
+        assert (directory / "state.db").stat().st_mode & 0o777 == 0o600
         store.close()
-    with closing(open_workflow_file(folder / "workflows.db").connect()):
-        assert (folder / "workflows.db").exists()
-    assert list(tmp_path.iterdir()) == [folder]
+    with closing(open_workflow_file(directory / "workflows.db").connect()):
+        assert (directory / "workflows.db").exists()
+    assert list(tmp_path.iterdir()) == [directory]
 
 
 def test_opening_removes_group_and_world_permissions(tmp_path: Path, clock: FakeClock) -> None:
@@ -105,7 +105,7 @@ def test_a_truncated_database_is_rejected(tmp_path: Path, clock: FakeClock) -> N
 def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: FakeClock, lose) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     lose(tmp_path / "state.db")
-    with pytest.raises(Refused, match="is empty, though this folder holds store 0000"):
+    with pytest.raises(Refused, match="is empty, though this directory holds store 0000"):
         Store.open(tmp_path, clock, WATCHES)
     (tmp_path / "lock").unlink()
     Store.open(tmp_path, clock, WATCHES).close()
@@ -146,7 +146,9 @@ def test_the_longest_matching_mount_point_determines_the_file_system(tmp_path: P
         "21 20 0:40 / /srv rw - nfs4 server:/srv rw\n"
         "22 21 8:2 / /srv/disk rw - xfs /dev/sdb1 rw\n"
     )
-    kinds = [file_system(Path(folder), str(mounts)) for folder in ("/srv/data", "/srv/disk/data", "/srvother", "/")]
+    kinds = [
+        file_system(Path(directory), str(mounts)) for directory in ("/srv/data", "/srv/disk/data", "/srvother", "/")
+    ]
     assert kinds == ["nfs4", "xfs", "ext4", "ext4"]
 
 

@@ -28,9 +28,9 @@ DRAIN = Ref("drain", "node-a")
 class MigrationHarness:
     """A store with one job on node-a."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.clock = FakeClock()
-        self.store = Store.open(folder, self.clock, WATCHES)
+        self.store = Store.open(directory, self.clock, WATCHES)
         self.put(JOB, a_job_spec(), condition("Ready", True, "Running", "runs on node-a"), node="node-a")
 
     def put(self, ref: Ref, spec: dict[str, Any], ready: Any, **status: Any) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 import structlog
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
-from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.exits import CAUSES, ExitCause
@@ -71,7 +71,7 @@ class InstanceDirectory:
         return self.path / "reason.json"
 
     def create(self, request: Document) -> None:
-        self.path.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
+        self.path.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
         replace_json(self.path / "instance.json", request)
 
     def read_request(self) -> Document | None:
@@ -169,7 +169,7 @@ class InstanceDirectory:
         remove_or_log(self.path)
 
 
-def open_folder(jobs: Path, name: str, path: str, field: str = "workingDir") -> int:
+def open_directory(jobs: Path, name: str, path: str, field: str = "workingDir") -> int:
     """Open `path` under the job directory, creating both if needed. The caller must close the descriptor.
 
     Raises InvalidSpec if the path escapes the job directory, and JobRejected if a file or symbolic link on this node is
@@ -178,7 +178,7 @@ def open_folder(jobs: Path, name: str, path: str, field: str = "workingDir") -> 
     components = [component for component in path.split("/") if component not in ("", ".")]
     if path.startswith(("/", "~")) or ".." in components or "\0" in path:
         raise InvalidSpec(f"{field}: must stay inside the job directory")
-    jobs.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
+    jobs.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
     handle = os.open(jobs, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     for component in (name, *components):
         try:
@@ -196,10 +196,10 @@ def open_folder(jobs: Path, name: str, path: str, field: str = "workingDir") -> 
     return handle
 
 
-def _open_subdirectory(folder: int, name: str) -> int:
+def _open_subdirectory(directory: int, name: str) -> int:
     with suppress(FileExistsError):
-        os.mkdir(name, PRIVATE_FOLDER, dir_fd=folder)
-    return os.open(name, OPEN, dir_fd=folder)
+        os.mkdir(name, PRIVATE_DIRECTORY, dir_fd=directory)
+    return os.open(name, OPEN, dir_fd=directory)
 
 
 def remove_or_log(path: Path) -> None:
