@@ -510,12 +510,12 @@ class Supervisor:
         self, request: StartRequest, directory: InstanceDirectory, facts: Instance, context: LaunchContext
     ) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
-        directory = self._jobs / request.directory_name
+        job_directory = self._jobs / request.directory_name
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
-            target = ProbeTarget(directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
+            target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
         else:
-            target = ProbeTarget(directory, context.env, self._address, tcp, missing=context.missing)
+            target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
         engine = self._images if request.image else None
         return JobInstance(
             request,

@@ -38,7 +38,7 @@ class NodeView:
     server_started_at: float = 0.0
     """Heartbeat timeouts never start before this time."""
     blocks: Sequence[NoSchedule] = ()
-    health: health.HealthReport = health.NOTHING
+    health: health.HealthReport = health.EMPTY_REPORT
     single_use: Sequence[str] = ()
     """The node's `singleUse` jobs, after which the instance is terminated."""
     devices: Sequence[Device] = ()
