@@ -56,7 +56,11 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
         cited = event_ids[decision.events.index(decision.cite)]
         status = status.model_copy(update={"decision": str(cited)})
     finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in records))
-    stored = resources.replace_status(tx, resource, status, finalizers=finalizers)
+    if decision.postponed:
+        resources.check(tx, resource)
+        stored = resource
+    else:
+        stored = resources.replace_status(tx, resource, status, finalizers=finalizers)
     for ref in decision.enqueue:
         queue.enqueue(tx, ref)
     return stored

@@ -111,3 +111,5 @@ class Decision:
     requeue_after: float | None = None
     remove: bool = False
     """Delete the resource because it is no longer needed."""
+    postponed: bool = False
+    """The controller has not acted on the spec yet, so the status, its observed generation and the finalizers stay."""

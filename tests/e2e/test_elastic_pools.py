@@ -116,7 +116,7 @@ def test_a_deleted_node_is_terminated_once_its_job_has_moved_to_another_machine(
     deleted = fleet.rmctl("delete", f"node/{first}", "--no-wait")
     assert deleted.code == 0, deleted.err
     second = boot(fleet, until(lambda: launched if len(launched := launches(site)) == 2 else [])[1])
-    until(lambda: [machine.ended for machine in site.world.made.values()] == [True, False])
+    until(lambda: [machine.ended for machine in site.world.instances.values()] == [True, False])
     until(lambda: fleet.rmctl("get", f"node/{first}").code == 3)
     assert get(fleet, "job/web/primary/app")["status"]["node"] == second
 
@@ -146,7 +146,7 @@ def test_a_restored_server_adopts_its_instances_before_launching_more(cloud):
     assert fleet.rmctl("apply", "-f", "-", stdin=bundle).code == 0
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0, fleet.rmctl("why", "web/primary/app").out
     assert {job["status"]["node"] for job in get(fleet, "jobs")["items"]} == {node}
-    assert (len(launches(site)), len(site.world.standing)) == (1, 1)
+    assert (len(launches(site)), len(site.world.live_instances)) == (1, 1)
     assert fleet.rmctl("audit", "capacity").out == "no differences\n"
 
 
@@ -155,8 +155,8 @@ def test_a_zone_without_capacity_is_skipped_for_the_next_one(cloud):
     site.world.full.add("eu-central-1a")
     two_zones = FLEET.replace("zones: [eu-central-1a]", "zones: [eu-central-1a, eu-central-1b]")
     assert fleet.rmctl("apply", "-f", "-", stdin=two_zones).code == 0
-    until(lambda: site.world.standing)
-    assert [machine.request.zone for machine in site.world.standing] == ["eu-central-1b"]
+    until(lambda: site.world.live_instances)
+    assert [machine.request.zone for machine in site.world.live_instances] == ["eu-central-1b"]
     events = json.loads(fleet.rmctl("events", "--for", "job/web/primary/app", "-o", "json").out)["items"]
     departures = [event["message"] for event in events if event["message"].startswith("leaves ")]
     assert (len(departures), len(launches(site))) == (1, 2), events
@@ -166,8 +166,8 @@ def test_a_tier_without_a_region_uses_the_region_from_the_settings(cloud):
     fleet, site = cloud
     bare = FLEET.replace("      region: eu-central-1\n", "").replace("      zones: [eu-central-1a]\n", "")
     assert fleet.rmctl("apply", "-f", "-", stdin=bare).code == 0
-    until(lambda: site.world.standing)
-    assert [machine.region for machine in site.world.standing] == ["eu-central-1"]
+    until(lambda: site.world.live_instances)
+    assert [machine.region for machine in site.world.live_instances] == ["eu-central-1"]
 
 
 @pytest.mark.req("F27")
@@ -239,7 +239,7 @@ def test_a_pool_reports_rejected_credentials_until_they_work_again(cloud):
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET.replace("maxNodes: 3", "maxNodes: 4")).code == 0
     recovered = fleet.rmctl("wait", "pool/cloud", "--for=condition=ProviderDegraded=False", "--timeout", "60s")
     assert recovered.code == 0, recovered.err
-    until(lambda: site.world.standing)
+    until(lambda: site.world.live_instances)
 
 
 def test_a_corrected_pool_retries_the_launch_immediately(cloud):
@@ -248,9 +248,9 @@ def test_a_corrected_pool_retries_the_launch_immediately(cloud):
     assert fleet.rmctl("apply", "-f", "-", stdin=wrong).code == 0
     until(lambda: "InvalidAMIID.NotFound" in fleet.rmctl("why", "web/primary/app").out)
     until(lambda: get(fleet, "job/web/primary/app")["status"]["phase"] == "pending")
-    assert site.world.standing == []
+    assert site.world.live_instances == []
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
-    until(lambda: site.world.standing)
+    until(lambda: site.world.live_instances)
 
 
 def test_the_jobs_of_an_evicted_machine_are_stopped_and_restart_uncounted(cloud):

@@ -69,7 +69,7 @@ class Provider(NamedTuple):
         self.apply("bundle", name, {"pool": "cloud", "jobs": [entry], **(spec or {})})
 
     def launched(self, count: int) -> list[SimInstance]:
-        return until(lambda: list(self.site.world.made.values()), lambda instances: len(instances) >= count)
+        return until(lambda: list(self.site.world.instances.values()), lambda instances: len(instances) >= count)
 
     def boot(self, launched: SimInstance, *flags: str) -> None:
         sent = json.loads(launched.request.user_data)
@@ -139,7 +139,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
         provider.condition("bundle/first", "Ready", "AllRunning")
         provider.apply_bundle("second", requirements={"requiredCapabilities": ["fast"], **HALF_A_T4})
         provider.condition("bundle/second", "Ready", "AllRunning")
-        assert len(provider.site.world.made) == 2
+        assert len(provider.site.world.instances) == 2
         assert "ZoneUnknown" not in provider.fleet.rmctl("events", "--for", "bundle/first").out
         if provider.kind == "aws":
             until(lambda: provider.metadata.requests)
@@ -162,4 +162,4 @@ def test_an_image_without_the_planned_engine_is_launched_only_once(provider: Pro
     provider.apply_bundle("web", image="nginx:1.27")
     provider.boot(provider.launched(1)[0], "--engine", "none")
     until(lambda: "this node has no container engine); fix the job" in provider.fleet.rmctl("why", "web/app").out)
-    assert len(provider.site.world.made) == 1
+    assert len(provider.site.world.instances) == 1

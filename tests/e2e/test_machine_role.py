@@ -22,7 +22,7 @@ class Signed(Ec2):
 
     def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         self.signed = environ["HTTP_AUTHORIZATION"]
-        return super().answer(environ, body)
+        return super().handle(environ, body)
 
 
 def test_calls_are_signed_with_the_instance_roles_credentials() -> None:

@@ -99,8 +99,8 @@ class CloudWorld:
         self.broken_images: set[str] = set()
         self.outages: dict[str, FailureKind] = {}
         """The error that every call in a region returns, without taking effect."""
-        self.undescribed: set[str] = set()
-        """Regions in which a catalog call has failed."""
+        self.failed_lookups: Counter[str] = Counter()
+        """The number of failed catalog calls in each region."""
         self.termination_refusal: FailureKind | None = None
         self.environment = environment
         self._on_launch_call = on_launch_call
@@ -149,7 +149,7 @@ class CloudWorld:
         with self._lock:
             fault = self._next_fault("describe", region)
         if fault is not None:
-            self.undescribed.add(region)
+            self.failed_lookups[region] += 1
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
 
     def end(self, machine: str, reason: RejectionCode | None = None) -> None:

@@ -40,6 +40,8 @@ class DrainLaws:
         """UIDs of the nodes whose machines are marked for termination."""
         self._terminated: set[str] = set()
         """The same nodes, by name."""
+        self._forced_out: set[str] = set()
+        """The nodes that were marked for termination after a forced drain had timed out."""
 
     def written(self, resource: Resource[Any, Any]) -> None:
         match resource:
@@ -113,6 +115,8 @@ class DrainLaws:
             return
         self._terminated_uids.add(node.uid)
         self._terminated.add(node.name)
+        if self.forced_drain_timed_out(node.name):
+            self._forced_out.add(node.name)
         self._world.counts["machines ended"] += 1
         drain = self._drains.get(node.name)
         on_node = (claim for claim in self._world.watcher.allocations.values() if claim.node == node.name)
@@ -130,14 +134,14 @@ class DrainLaws:
         return bool(self._blocked_by[node])
 
     def forced_drain_timed_out(self, node: str) -> bool:
-        """Whether a forced drain of the node has timed out."""
+        """Whether a forced drain of the node has timed out, even if a later drain has replaced it."""
         drain = self._drains.get(node)
         ends_at = None if drain is None or not drain.status.force else drain.status.ends_at
-        return ends_at is not None and ends_at <= self._world.scheduler.now
+        return node in self._forced_out or (ends_at is not None and ends_at <= self._world.scheduler.now)
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         for drain in resources.list_all(tx, "drain"):
-            if drain.runs:
+            if drain.is_active:
                 yield f"{drain.ref} is still in phase {drain.status.phase}"
         for notice in resources.list_all(tx, "interruption"):
             if notice.in_force:

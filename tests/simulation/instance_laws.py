@@ -54,7 +54,7 @@ class InstanceLaws:
         hardware, status = TYPES[planned.spec.instance_type or ""], node.status
         labels = {*planned.labels, *tier.machine.labels, *capability_labels(dict(offered_types(tier))[hardware])}
         labels |= {driver_label(CONTAINER)} if tier.machine.containers else set()
-        plannable = tier.zones or (tier.machine.subnets and instance.region not in self._cloud.undescribed)
+        plannable = tier.zones or (tier.machine.subnets and not self._cloud.failed_lookups[instance.region])
         unknown_zone = None if plannable else instance.zone  # `leftovers` checks that it does not count as compliant
         is_spot = tier.launch_mode == "spot"
         self._world.counts["booted as planned"] += 1

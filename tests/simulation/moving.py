@@ -73,7 +73,9 @@ class Movers:
 
         def abort(tx: Tx) -> None:
             running = [
-                migration for migration in resources.list_all(tx, "migration", PROJECT) if not migration.status.over
+                migration
+                for migration in resources.list_all(tx, "migration", PROJECT)
+                if not migration.status.is_finished
             ]
             if not running:
                 return

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 MARGIN_SECONDS = 10.0
 IN_FLIGHT_SECONDS = 3.0
 """How long an in-flight attempt may take to reach the provider after its launch is abandoned."""
+OUTAGE_LOOKUPS = 3
+"""This many failed catalog calls count as an outage, since their retries take longer than a provision timeout."""
 SERVICE_VCPUS = 0.5
 """The CPU that the node service in features.py claims on every node."""
 
@@ -144,6 +146,7 @@ class SupplyLaws:
         refusals = {name: code for (region, name), code in cloud.refused_types.items() if region == tier.region}
         return not (
             tier.region in cloud.outages
+            or (tier.instance_types and cloud.failed_lookups[tier.region or ""] >= OUTAGE_LOOKUPS)
             or offer.instance_type.name in refusals
             or "QUOTA" in refusals.values()
             or (tier.machine is not None and (tier.machine.image or STOCK_IMAGE_ID) in cloud.broken_images)

@@ -94,7 +94,7 @@ class CatalogEc2(Ec2):
         self.actions.append(f"{service}:{action}")
         self.regions[service] = region
         if action in self.errors or (service == "ec2" and action not in RESULT_SETS):
-            return super().answer(environ, body)
+            return super().handle(environ, body)
         if service == "ec2":
             request = parse_ec2_form(form)
             _check_ec2_limits(action, request)
@@ -102,7 +102,7 @@ class CatalogEc2(Ec2):
                 return _paged(action, self._spot_prices(request), request)
             key = (region, action, repr(request.get("Filters")), request.get("LocationType"))
             if action == "DescribeSubnets" or key not in _MOTO_REPLIES:
-                _MOTO_REPLIES[key] = super().answer(environ, body)
+                _MOTO_REPLIES[key] = super().handle(environ, body)
             return _paged(action, _MOTO_REPLIES[key], request)
         request = json.loads(body)
         report = ParamValidator().validate(request, _model(service).operation_model(action).input_shape)
@@ -251,7 +251,7 @@ class CatalogOci(OciSite):
     def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         path = environ["PATH_INFO"].removeprefix("/20160918/")
         if path not in OCI_LIST_PARAMETERS or f"GET {path}" in self.errors:
-            return super().answer(environ, body)
+            return super().handle(environ, body)
         self.requests.append((f"GET {path}", body))
         query = {name: values[0] for name, values in parse_qs(environ["QUERY_STRING"]).items()}
         require("compartmentId" in query, "MissingParameter", "compartmentId is required")

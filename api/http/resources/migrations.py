@@ -46,7 +46,7 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
     if not spec.force and (running := running_job_problem(job, "move")):
         raise running
     migrations = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
-    other = next((migration for migration in migrations if not migration.status.over), None)
+    other = next((migration for migration in migrations if not migration.status.is_finished), None)
     if other is not None:
         hint = f"rmctl get {other.ref} -w, or rmctl migration abort {other.name} --reason TEXT"
         raise conflict(job.ref, f"is already being moved by {other.ref}", hint=hint)

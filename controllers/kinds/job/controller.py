@@ -71,7 +71,8 @@ class JobController:
         for step in CONVERGE:
             builder = step(builder)
         if view.outranked and builder.reserved:
-            return Decision(changes=(AwaitOffer(resource.spec.pool),), requeue_after=placement.RETRY_SECONDS)
+            await_offer = AwaitOffer(resource.spec.pool)
+            return Decision(changes=(await_offer,), requeue_after=placement.RETRY_SECONDS, postponed=True)
         return builder.decision()
 
 

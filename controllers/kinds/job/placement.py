@@ -221,9 +221,9 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
-        if status.next_node and request.pin is None:
-            with_image = changed(request, pin=status.next_node)
-            request = with_image if plan(with_image, fleet, policy).placed else request
+        if request.pin is None and (preferred := _preferred_node(builder)):
+            pinned = changed(request, pin=preferred)
+            request = pinned if plan(pinned, fleet, policy).placed else request
         identity = launches.identity(builder, status.attempt)
         assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
         payload = summary(assignment.plan, policy.ranking).to_dict()
@@ -248,6 +248,12 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
                 result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
+
+
+def _preferred_node(builder: DecisionBuilder) -> str | None:
+    """Return the node that was launched for the job and has just reported its GPUs, or that has pulled its image."""
+    booted = (claim.node for claim in builder.ended_claims if launches.has_reported_devices(builder, claim))
+    return next(booted, builder.status.next_node)
 
 
 def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView, unlimited: PoolPolicy) -> bool:

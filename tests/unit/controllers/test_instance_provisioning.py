@@ -166,6 +166,16 @@ def test_gpu_job_launches_a_gpu_instance_and_starts_on_the_reported_devices():
     assert len(env.machines) == 1
 
 
+def test_gpu_job_stays_on_its_booted_instance_although_an_earlier_tier_could_launch_one():
+    env = with_gpus()
+    (machine,) = env.machines.values()
+    tier = {**TIER, "candidateInstanceTypes": [SHAPE, GPU_SHAPE]}
+    env.pool = a_pool_resource(tiers=[{**tier, "name": "cheaper"}, tier])
+    env.boot_node(machine.node, *(Device(name, "gpu", {"gpuModel": "T4"}) for name in ("GPU-a", "GPU-b")))
+    env.run()
+    assert [claim.node for claim in env.allocations.values()] == list(env.machines) == [machine.node]
+
+
 def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
     env = with_gpus()
     (machine,) = env.machines.values()

@@ -44,7 +44,7 @@ def test_the_target_is_prepared_while_the_old_instance_serves(moving):
     assert {key: claim.node for key, claim in moving.allocations.items()} == {OLD: "node-a", NEW: "node-b"}
     assert "stop/1/1" not in moving.effects
     assert moving.effects["prepare/1/2"].target == "node-b"
-    assert moving.said() == ("True", "Moving", "runs on node-a, and moves to node-b")
+    assert moving.condition_tuple() == ("True", "Moving", "runs on node-a, and moves to node-b")
 
 
 def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
@@ -52,7 +52,7 @@ def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
     assert phases(moving)[-1] == "stoppingSource"
     assert "stop/1/1" in moving.effects
     assert "begin/1/2" not in moving.effects
-    assert moving.said() == ("False", "Stopping", "stops on node-a, then starts on node-b")
+    assert moving.condition_tuple() == ("False", "Stopping", "stops on node-a, then starts on node-b")
     moving.report("exited", OLD, code=0).run()
     assert moving.effects["begin/1/2"].target == "node-b"
     moving.respond("begin/1/2", "applied").report("running", NEW).run()
@@ -108,7 +108,7 @@ def test_an_abort_before_the_point_of_no_return_leaves_the_old_instance_alone(mo
     moving.report("exited", NEW, reason="stopped").reconcile_migrations().run()
     assert list(moving.allocations) == [OLD]
     assert moving.job.status.move is None
-    assert moving.said() == ("True", "Running", "runs on node-a")
+    assert moving.condition_tuple() == ("True", "Running", "runs on node-a")
 
 
 @pytest.mark.req("F326")
@@ -125,7 +125,7 @@ def test_move_is_aborted_if_the_target_is_not_prepared_in_time(moving):
     moving.after(601).run()
     move = moving.job.status.move
     assert (move.phase, move.reason) == ("aborted", "the new instance was not prepared in time")
-    assert moving.said()[:2] == ("True", "Running")
+    assert moving.condition_tuple()[:2] == ("True", "Running")
 
 
 @pytest.mark.req("F323", "FA31")
@@ -145,7 +145,7 @@ def test_rejected_target_aborts_the_move_and_keeps_the_job_running(moving):
     assert phases(moving)[-1] == "aborted"
     assert moving.job.status.move.reason == "the new instance ended: node-b refused it: runAs: unknown"
     assert moving.job.status.terminal is None
-    assert moving.said()[:2] == ("True", "Running")
+    assert moving.condition_tuple()[:2] == ("True", "Running")
 
 
 def test_a_move_whose_prepare_command_was_cancelled_reports_why_it_was_cancelled(moving):
@@ -230,7 +230,7 @@ def test_a_job_is_prepared_while_the_other_replica_moves_and_stops_after_it(movi
     prepared(moving.peer(permit="move"))
     assert phases(moving)[-1] == "preparing"
     assert moving.job.status.move.reason == "is waiting: ch/backup/web is moving, and has to be ready again first"
-    assert (moving.job.status.disruption, moving.slots, moving.said()[0]) == (None, {}, "True")
+    assert (moving.job.status.disruption, moving.slots, moving.condition_tuple()[0]) == (None, {}, "True")
     moving.after(700).run()
     assert phases(moving)[-1] == "preparing", "the timeout is suspended"
     moving.peer().run()

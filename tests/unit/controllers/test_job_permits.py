@@ -254,7 +254,7 @@ def test_an_update_with_overlap_stops_the_old_instance_once_the_new_one_is_ready
         {},
     )
     env.respond("start/1/2", "applied").report("ready", NEW).run()
-    assert (disturbed(env), permit(env), waits(env), env.said()[0]) == (True, None, None, "True")
+    assert (disturbed(env), permit(env), waits(env), env.condition_tuple()[0]) == (True, None, None, "True")
     env.report("exited", OLD, code=0).settle()
     assert (env.job.status.move, list(env.allocations), env.job.status.restarts.moved) == (None, [NEW], 0)
 
@@ -264,7 +264,7 @@ def test_an_update_with_overlap_that_fails_leaves_the_old_instance_and_is_not_re
     env.respond("start/1/2", "applied").report("exited", NEW, code=3, ran_seconds=2).settle()
     env.after(3600).settle()
     assert (disturbed(env), permit(env), list(env.allocations), is_serving(env.job)) == (False, None, [OLD], True)
-    assert env.said("Stalled") == ("True", "ReplacementFailed", "the new instance ended: exit 3")
+    assert env.condition_tuple("Stalled") == ("True", "ReplacementFailed", "the new instance ended: exit 3")
     env.spec(command=["fixed"]).run()
     assert env.effects["start/1/3"].request["spec"]["command"] == ["fixed"]
 
@@ -272,7 +272,12 @@ def test_an_update_with_overlap_that_fails_leaves_the_old_instance_and_is_not_re
 def test_an_undo_during_an_update_with_overlap_stops_only_the_new_instance(replacing):
     env = replacing.respond("start/1/2", "applied").report("running", NEW)
     env.spec(command=["run", "${job.db.address}"]).run()
-    assert (disturbed(env), "stop/1/2" in env.effects, permit(env), env.said()[0]) == (False, True, None, "True")
+    assert (disturbed(env), "stop/1/2" in env.effects, permit(env), env.condition_tuple()[0]) == (
+        False,
+        True,
+        None,
+        "True",
+    )
 
 
 def test_an_update_with_overlap_stops_first_if_no_other_node_fits():

@@ -46,7 +46,7 @@ def decided(schedule: Schedule, now: float, *existing: Ref) -> Any:
 @pytest.mark.req("T53")
 def test_first_reconcile_only_computes_the_next_run() -> None:
     decision = decided(a_schedule(), NOON + 60, JOB, SITE)
-    assert (decision.wake, decision.requeue_after, decision.status.next_run_at) == ((), 3540.0, NOON + 3600)
+    assert (decision.enqueue, decision.requeue_after, decision.status.next_run_at) == ((), 3540.0, NOON + 3600)
     assert decision.status.conditions[0].message == "runs at 2027-06-01T13:00:00Z, and reconciles 2 resources"
 
 
@@ -54,7 +54,7 @@ def test_first_reconcile_only_computes_the_next_run() -> None:
 def test_due_schedule_enqueues_existing_targets_and_computes_the_next_run() -> None:
     planned = ScheduleStatus(observed_generation=1, next_run_at=NOON)
     decision = decided(a_schedule(planned), NOON, SITE)
-    assert (decision.wake, decision.status.last_run_at, decision.status.next_run_at) == ((SITE,), NOON, NOON + 3600)
+    assert (decision.enqueue, decision.status.last_run_at, decision.status.next_run_at) == ((SITE,), NOON, NOON + 3600)
     assert decision.status.conditions[0].message.endswith("1 of 2 not found")
 
 
@@ -62,16 +62,16 @@ def test_due_schedule_enqueues_existing_targets_and_computes_the_next_run() -> N
 def test_missed_runs_are_caught_up_once() -> None:
     planned = ScheduleStatus(observed_generation=1, next_run_at=NOON - 5 * 3600)
     decision = decided(a_schedule(planned), NOON + 60, JOB, SITE)
-    assert (decision.wake, decision.status.next_run_at) == ((JOB, SITE), NOON + 3600)
+    assert (decision.enqueue, decision.status.next_run_at) == ((JOB, SITE), NOON + 3600)
 
 
 @pytest.mark.req("T53")
 def test_early_reconcile_enqueues_nothing_and_a_cron_change_reschedules() -> None:
     planned = ScheduleStatus(observed_generation=1, next_run_at=NOON + 3600)
-    assert decided(a_schedule(planned), NOON + 60, JOB).wake == ()
+    assert decided(a_schedule(planned), NOON + 60, JOB).enqueue == ()
     moved = replace(a_schedule(planned, generation=2, cron="30 * * * *"))
     decision = decided(moved, NOON + 60, JOB)
-    assert (decision.wake, decision.status.next_run_at) == ((), NOON + 1800)
+    assert (decision.enqueue, decision.status.next_run_at) == ((), NOON + 1800)
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ class FullPool(SingleThreadedServer):
     """One node with SLOTS vCPUs, fully allocated until the test releases claims."""
 
     def __init__(self, directory):
-        super().__init__(directory, nodes=1, vcpu=SLOTS, together=256)
+        super().__init__(directory, nodes=1, vcpu=SLOTS, max_reconciles_per_tx=256)
         self.claims = [f"claim-{number}" for number in range(SLOTS)]
         allocations = [Allocation(name, name, OTHER, name, "default", "node-0", 1000) for name in self.claims]
         self.store.write(lambda tx: [ledger.reserve(tx, allocation) for allocation in allocations])
@@ -153,6 +153,24 @@ def test_an_offer_that_is_outranked_is_repeated(pool, monkeypatch):
     pool.store.write(offer_to_low_and_then_defer_high)
     pool.settle()
     assert pool.started == ["high", "low"]
+
+
+def test_an_outranked_job_does_not_report_its_new_spec_as_observed(pool, monkeypatch):
+    pool.add("low", 1)
+    ref = Ref("job", "low.primary.j", "default")
+    monkeypatch.setattr(backlog.Backlog, "is_outranked", lambda *_: True)
+    monkeypatch.setattr(backlog.Backlog, "offer", lambda *_: None)
+
+    def change_spec_and_free_capacity(tx):
+        job = resources.get(tx, ref)
+        resources.replace(tx, job, spec=job.spec.model_copy(update={"command": ("other",)}))
+        pool.release(tx)
+
+    pool.store.write(change_spec_and_free_capacity)
+    pool.settle()
+    with pool.store.read() as tx:
+        job = resources.get(tx, ref)
+    assert (job.generation, job.status.observed_generation, pool.started) == (2, 1, [])
 
 
 def test_a_paused_job_does_not_block_its_shape(pool):

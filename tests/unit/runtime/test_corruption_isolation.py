@@ -97,9 +97,9 @@ def test_a_failure_that_cannot_be_stored_does_not_block_other_keys(house: Any, m
     monkeypatch.setattr(outcomes, "record_failure", malformed)
     house.store.write(lambda tx: resources.create(tx, BAD, a_pool()))
     house.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
-    house.passes.start()
+    house.reconciler.start()
     until_settled(house, GOOD)
-    house.passes.stop()
+    house.reconciler.stop()
     with house.store.read() as tx:
         (row,) = queue.list_all(tx)
     assert (row.name, row.errors, row.available_at > house.clock.time) == ("bad", 1, True)
@@ -119,9 +119,9 @@ def test_reconciling_resumes_after_a_failed_transaction(house: Any, monkeypatch:
     monkeypatch.setattr("rmctl.controllers.runtime.reconcile_loop.WRITE_ERROR_BACKOFF_SECONDS", 0.01)
     house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     house.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
-    house.passes.start()
+    house.reconciler.start()
     until_settled(house, GOOD)
-    house.passes.stop()
+    house.reconciler.stop()
 
 
 @pytest.mark.req("T34")

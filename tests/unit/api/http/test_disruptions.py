@@ -107,7 +107,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     with serving(
         secrets=SecretFiles(tmp_path, lambda: "a-key-of-the-tests"),
         foresee_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, site.fleet()),
-        copy_fleet=lambda: site.fleet().scratch(),
+        copy_fleet=lambda: site.fleet().copy_view(),
         scratch=lambda tx, bundles, view: fleet_after(tx, bundles, site.fleet(), view),
         plan=lambda tx, bundle, traced, planned: preview(tx, bundle, site.fleet(), planned, traced=traced),
     ) as served:
