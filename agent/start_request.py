@@ -232,7 +232,10 @@ def _probe(message: wire.Probe) -> Probe:
     if not (
         _is_valid_duration(probe.period_seconds) and _is_valid_duration(probe.grace_seconds) and probe.failures > 0
     ):
-        raise InvalidSpec("probe: periodSeconds, graceSeconds and failures must be greater than 0")
+        raise InvalidSpec(
+            "probe: periodSeconds and graceSeconds must be greater than 0 and at most 86400, "
+            "and failures must be greater than 0"
+        )
     match message.WhichOneof("check"):
         case "exec" if message.exec.argv and message.exec.argv[0]:
             return replace(probe, exec=tuple(message.exec.argv))

@@ -34,7 +34,7 @@ def write(
 ) -> None:
     """Write the archive. If fetching a part fails, its file contains the error instead. Raises BadEnvironment."""
     if file.exists():
-        raise UsageError(f"{file}: already exists")
+        raise UsageError(f"{file} already exists")
     findings = {name: [finding._asdict() for finding in section] for name, section in sections.items()}
     parts: dict[str, Any] = {"doctor.json": {"rmctl": VERSION, "facts": facts, **findings}}
     secrets: set[str] = set()

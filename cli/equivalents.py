@@ -75,7 +75,9 @@ OPTIONS: dict[str, dict[str, str]] = {
     "rmctl top": {"--sort-by": "the output is always sorted by claimed capacity, highest first"},
     "rmctl secret": {"get": "secret values cannot be read back; `rmctl secret list` shows keys and digests"},
     "rmctl secret set": {
-        EXTRA_ARGUMENT: "the value is read from stdin, since other users can read arguments: `rmctl secret set NAME KEY <FILE`"
+        EXTRA_ARGUMENT: (
+            "the value is read from stdin, since other users can read arguments: `rmctl secret set NAME KEY <FILE`"
+        )
     },
 }
 """Hints for unsupported options and subcommands, by command."""

@@ -167,7 +167,7 @@ def write(directory: Path, kind: str) -> int:
     }
     existing = [path for path in files if path.exists()]
     if existing:
-        raise UsageError(f"{existing[0].relative_to(directory)}: already exists")
+        raise UsageError(f"{existing[0].relative_to(directory)} already exists")
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text.format(**substitutions), encoding="utf-8")

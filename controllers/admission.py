@@ -229,7 +229,7 @@ def _parameters(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list
             missing -= _missing_parameters(expected_jobs(ref, stored, lookups))
     paths = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
     errors = [
-        FieldError(f"{paths[job]}.{field}", f'no parameter "{name}"', f"add it to {paths[job]}.parameters")
+        FieldError(f"{paths[job]}.{field}", f'parameter "{name}" is not defined', f"add it to {paths[job]}.parameters")
         for job, field, name in sorted(missing)
     ]
     return list(dict.fromkeys(errors))
@@ -319,7 +319,7 @@ def _schedule_conflicts(jobs: Iterable[ExpectedJob]) -> dict[tuple[str, str], st
                 if RUN_TIME in reference_names(text):
                     conflicts[job.key.job, field] = f"${{{RUN_TIME}}} is only available in jobs with a schedule"
         elif job.spec.restart_on == "always":
-            conflicts[job.key.job, "restartOn"] = "always cannot be combined with a schedule, which restarts the job"
+            conflicts[job.key.job, "restartOn"] = "`always` cannot be combined with a schedule, which restarts the job"
     return conflicts
 
 
@@ -329,10 +329,14 @@ def _fences(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     for job in jobs:
         limits = _disconnect_settings(job.spec.pool, lookups)
         if job.spec.on_disconnect == "stop" and not limits.fences:
-            problem = f"`stop` needs {FENCE_MARGIN_TEXT} before a node is declared lost, but pool {job.spec.pool} has lostSeconds"
-            hint = f"set disconnect.lostSeconds to at least {MIN_LOST_SECONDS_TEXT} in pool {job.spec.pool}, or use onDisconnect: hold"
+            pool = job.spec.pool
+            problem = f"`stop` needs {FENCE_MARGIN_TEXT} before a node is declared lost, but pool {pool} has"
+            hint = (
+                f"set disconnect.lostSeconds to at least {MIN_LOST_SECONDS_TEXT} in pool {pool}, "
+                "or use onDisconnect: hold"
+            )
             path = f"spec.jobs[{job.entry}].onDisconnect"
-            errors[job.entry] = FieldError(path, f"{problem} {limits.lost_seconds:g}", hint)
+            errors[job.entry] = FieldError(path, f"{problem} lostSeconds {limits.lost_seconds:g}", hint)
     return list(errors.values())
 
 
@@ -405,7 +409,9 @@ def _unknown(path: str, kind: str, name: str, names: Iterable[str]) -> FieldErro
     close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     suggestion = f" (did you mean {close_matches[0]}?)" if close_matches else ""
     return FieldError(
-        path, f'no {kind} "{name}"{suggestion}', "" if close_matches else f"{kind}s: {', '.join(known) or 'none yet'}"
+        path,
+        f'{kind} "{name}" not found{suggestion}',
+        "" if close_matches else f"{kind}s: {', '.join(known) or 'none yet'}",
     )
 
 
@@ -503,5 +509,5 @@ def _named_like_node(ref: Ref, spec: DrainSpec | InterruptionSpec, lookups: Look
     if spec.node != ref.name:
         return [FieldError("spec.node", f'must be "{ref.name}", the name of the {ref.kind}')]
     if lookups.stored(ref) is None and lookups.stored(Ref("node", spec.node)) is None:
-        return [FieldError("spec.node", f'no node "{spec.node}"', "rmctl get nodes")]
+        return [FieldError("spec.node", f'node "{spec.node}" not found', "rmctl get nodes")]
     return []

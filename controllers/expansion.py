@@ -109,7 +109,7 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
     for index, entry in enumerate(spec.jobs):
         template = templates.get(_template(entry))
         if entry.template is not None and template is None:
-            errors.append(FieldError(f"spec.jobs[{index}].template", f'no template "{entry.template}"'))
+            errors.append(FieldError(f"spec.jobs[{index}].template", f'template "{entry.template}" not found'))
         texts |= {digest_of(text): text for source in (entry, template) if source is not None for text in source.texts}
         merged.append(_merged(entry, template))
         if not merged[index].get("command") and not merged[index].get("image"):
@@ -266,7 +266,7 @@ def _job(
     field_errors = [*_without_image(parsed), *_misplaced_files(parsed)]
     if parsed.run_to_completion and parsed.restart_on == "always":
         field_errors.append(
-            ("runToCompletion", "true cannot be combined with restartOn: always, which never completes")
+            ("runToCompletion", "`true` cannot be combined with restartOn: always, which never completes")
         )
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
     labels = {
@@ -317,7 +317,7 @@ def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:
         if file.ready and spec.reload_signal is None:
             yield (
                 f"files.{path}.ready",
-                "true requires reloadSignal (HUP, USR1 or USR2), which notifies the job when the list changes",
+                "`true` requires reloadSignal (HUP, USR1 or USR2), which notifies the job when the list changes",
             )
         if path.startswith("/") and spec.image is None:
             yield "files", f'"{path}" must be relative to the job directory; an absolute path requires an image'

@@ -33,5 +33,5 @@ def missing_secret(field: str, secret: str, key: str) -> str:
 
 
 def refused_start(reason: str) -> str:
-    """Return the exclusion reason for a node whose agent refused to start the job."""
-    return f"refused the start: {reason}"
+    """Return the exclusion reason for a node whose agent rejected the job's start."""
+    return f"rejected the start: {reason}"

@@ -128,8 +128,8 @@ def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> boo
         try:
             result = subprocess.run(
                 ["bash", "-c", script(name, text, verbose=verbose)],
-                cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                text=True, timeout=PAGE_TIMEOUT_SECONDS, check=False,
+                cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT, text=True, timeout=PAGE_TIMEOUT_SECONDS, check=False,
             )  # fmt: skip
             code, output = result.returncode, result.stdout
         except subprocess.TimeoutExpired as timeout:

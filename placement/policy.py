@@ -192,6 +192,6 @@ def _level(path: str, value: object, known: tuple[str, ...]) -> Level:
         if criterion not in known:
             raise InvalidRequest(path, f'"{name}" is not one of {", ".join(known)}')
         if isinstance(weight, bool) or not isinstance(weight, int | float) or not 0.001 <= weight <= 1_000_000:
-            raise InvalidRequest(path, f'the weight of "{name}" must be at least 0.001')
+            raise InvalidRequest(path, f'the weight of "{name}" must be a number from 0.001 to 1000000')
         level.append((criterion, round(weight * 1000)))
     return tuple(level)

@@ -15,7 +15,7 @@ from rmctl.resources.quantities import format_milli
 MAX_LISTED_REASONS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
 """Every reason starts with one of these verbs."""
-SHARED = "is in use by other jobs, exclusive use needed"
+SHARED = "is in use by other jobs, but exclusive use is required"
 
 
 def no_node_fits(reason_counts: Mapping[str, int], nodes: int) -> str:

@@ -21,4 +21,4 @@ def clause(since: str, message: str, finalizers: Sequence[str]) -> str:
     detail = message.removeprefix(DELETING_PREFIX).lstrip(": ")
     pending = f"waiting for {', '.join(finalizers)}" if finalizers else ""
     details = "; ".join(filter(None, (detail, pending)))
-    return f"{DELETING_PREFIX} since {since}" + (f": {details}" if details else "")
+    return f"{DELETING_PREFIX} (since {since})" + (f": {details}" if details else "")

@@ -49,7 +49,9 @@ class SlotTaken(Conflict):
 
 class BeingDeleted(StoreError):
     def __init__(self, ref: Ref, since: float) -> None:
-        super().__init__(f"{ref} is being deleted (since {rfc3339(float(int(since)))}): wait until it is gone")
+        super().__init__(
+            f"{ref} is being deleted (since {rfc3339(float(int(since)))}): wait for the deletion to finish"
+        )
         self.ref = ref
         self.since = since
 

@@ -198,7 +198,7 @@ def complete(tx: Tx, completion: Completion) -> str | None:
     """
     run = by_id(tx, completion.run_id)
     if run is None:
-        return "no such run"
+        return "the run was not found"
     reason = _reason_to_ignore(tx, run, completion)
     if reason is not None:
         message = f"{completion.key}: run {completion.run_id} reported {completion.state}: {reason}"

@@ -321,7 +321,7 @@ class Handover:
         return Rejected(
             NO_RESPONSE,
             f"the job did not pause its output within {self._response_timeout_seconds:g} s and was resumed: "
-            f"make it respond to `pause` faster, or {advice}",
+            f"make it respond to `pause` sooner, or {advice}",
         )
 
     async def _wait(self, done: Callable[[], object]) -> None:

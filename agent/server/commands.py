@@ -114,7 +114,7 @@ class CommandExecutor:
                 await self._dispatch(command)
             return _journal_write_failed(error)
         if kind in STARTS and not is_connected():
-            return Deferred("the connection closed before the start", RETRY_SECONDS)
+            return Deferred("the connection closed before the instance started", RETRY_SECONDS)
         outcome = await self._dispatch(command)
         if not isinstance(outcome, Deferred):
             try:

@@ -96,7 +96,7 @@ def _join(tx: Tx, hello: Hello) -> Unauthenticated | PermissionDenied | None:
     if existing is not None and existing.spec.pool != pool and (token.pool or hello.pool):
         return PermissionDenied(f"node {hello.node} is in pool {existing.spec.pool} and cannot move to pool {pool}")
     if existing is None and not resources.contains(tx, Ref("pool", pool)):
-        return PermissionDenied(f"pool {pool} does not exist")
+        return PermissionDenied(f'pool "{pool}" not found')
     if not node_credentials.spend(tx, hello.join_token):
         return Unauthenticated(hello.node)
     if existing is None:

@@ -117,7 +117,7 @@ class DeniedRequestLog:
 
     def _flush(self) -> None:
         calls, self._unauthenticated_count, self._timer = self._unauthenticated_count, 0, None
-        event = Event(AUDIT, "refused: no valid token", "Warning", {"calls": calls})
+        event = Event(AUDIT, "rejected: no valid token", "Warning", {"calls": calls})
         task = asyncio.ensure_future(self._threads.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event)))
         self._flush_tasks.add(task)
         task.add_done_callback(self._on_flush_done)

@@ -150,7 +150,8 @@ def _custom_kind_hint(kind_name: object) -> str:
     if not directories:
         return "custom kinds can only be resolved by the server"
     more = f" or {len(directories) - MAX_HINT_DIRECTORIES} more" if len(directories) > MAX_HINT_DIRECTORIES else ""
-    return f"a custom kind is defined by {kind_name}.resource_manager.py in {', '.join(directories[:MAX_HINT_DIRECTORIES])}{more}"
+    listed = ", ".join(directories[:MAX_HINT_DIRECTORIES])
+    return f"a custom kind is defined by {kind_name}.resource_manager.py in {listed}{more}"
 
 
 def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, errors: list[FieldError]) -> str:

@@ -104,11 +104,11 @@ def display_name(ref: Ref) -> str:
 
 def not_found(ref: Ref) -> Problem:
     scope = f" in project {ref.project}" if ref.project else ""
-    return Problem(404, "NotFound", f"{display_name(ref)}: not found{scope}", ref=ref)
+    return Problem(404, "NotFound", f"{display_name(ref)} not found{scope}", ref=ref)
 
 
 def already_exists(ref: Ref) -> Problem:
-    return Problem(409, "AlreadyExists", f"{display_name(ref)}: already exists", ref=ref)
+    return Problem(409, "AlreadyExists", f"{display_name(ref)} already exists", ref=ref)
 
 
 def conflict(ref: Ref, message: str, *, causes: Sequence[Cause] = (), hint: str = "") -> Problem:
@@ -117,12 +117,14 @@ def conflict(ref: Ref, message: str, *, causes: Sequence[Cause] = (), hint: str 
 
 def stale(ref: Ref, have: int, now: int | None, *, hint: str = "") -> Problem:
     """Return a resource version conflict. `now` is None if the resource no longer exists."""
-    return conflict(ref, f"changed since you read it (have {have}, now {'deleted' if now is None else now})", hint=hint)
+    current = "deleted" if now is None else now
+    message = f"{display_name(ref)} has changed since you read it (have {have}, now {current})"
+    return Problem(409, "Conflict", message, ref=ref, hint=hint)
 
 
 def being_deleted(ref: Ref, since: float, cause: str = "", *, hint: str = "") -> Problem:
-    message = f"deletion has been in progress since {rfc3339(float(int(since)))}"
-    return conflict(ref, f"{message}: {cause}" if cause else message, hint=hint)
+    message = f"{display_name(ref)} is being deleted (since {rfc3339(float(int(since)))})"
+    return Problem(409, "Conflict", f"{message}: {cause}" if cause else message, ref=ref, hint=hint)
 
 
 def forbidden(ref: Ref, message: str, *, hint: str = "") -> Problem:

@@ -145,7 +145,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/definitions/workbench": {"POST": Permission("admin", "run definitions")},
     f"{ROOT}/effects/resolve": {"POST": Permission("admin", "resolve effects")},
     f"{ROOT}/queue/rebuild": {"POST": Permission("admin", "rebuild the queue")},
-    f"{ROOT}/server/hold": {"GET": READ._replace(reach=Reach.NO_PROJECT), "POST": Permission("admin", "hold effects")},
+    f"{ROOT}/server/hold": {"GET": READ._replace(reach=Reach.NO_PROJECT), "POST": Permission("admin", "pause effects")},
     f"{ROOT}/server/resume": {"POST": Permission("admin", "resume effects")},
     f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "create backups")},
     f"{ROOT}/backup/kept": {"POST": Permission("admin", "create backups")},
@@ -165,7 +165,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         path: {"POST": Permission("viewer", "review access", Reach.NO_PROJECT, dry_run=True)}
         for path in (ACCESS_REVIEWS, RULES_REVIEWS, USER_REVIEWS)
     },
-    f"{ROOT}/tokens/pages": {"POST": Permission("viewer", "open the web pages", Reach.NO_PROJECT)},
+    f"{ROOT}/tokens/pages": {"POST": Permission("viewer", "open the web UI", Reach.NO_PROJECT)},
 }  # fmt: skip
 UNLISTED = Permission("admin", "use this")
 """The permission for any route that is missing from the table."""

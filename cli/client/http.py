@@ -308,17 +308,15 @@ class Client:
             headers[KEEPALIVE_HEADER] = f"{self._keepalive_seconds:g}"
         if self.credentials.token:
             headers["Authorization"] = f"Bearer {self.credentials.token}"
+        timeout_seconds = None if connection.sock is None else connection.sock.gettimeout()
         try:
             connection.request(method, target, data, headers)
             response = connection.getresponse()
         except (RemoteDisconnected, BrokenPipeError, ConnectionResetError) as error:
             raise _ConnectionClosed(describe_connection_error(error)) from None
         except TimeoutError:
-            raise Unreachable(
-                messages.UNREACHABLE.format(
-                    address=self.address, why=f"no response within {RESPONSE_TIMEOUT_SECONDS:g} s"
-                )
-            ) from None
+            why = f"no response within {timeout_seconds or RESPONSE_TIMEOUT_SECONDS:g} s"
+            raise Unreachable(messages.UNREACHABLE.format(address=self.address, why=why)) from None
         except HTTPException as error:
             raise self._not_http(error) from None
         except OSError as error:

@@ -31,6 +31,5 @@ def other_projects_query(session: Session, fields: str = "") -> dict[str, str]:
 def report_other_projects(count: int) -> None:
     """On a terminal, report how many resources the list omits because they belong to other projects."""
     if count and on_terminal():
-        print_info(
-            f"{count}{' or more' if count >= OTHER_PROJECTS_COUNT_LIMIT else ''} more in other projects; use -A to list them"
-        )
+        at_least = "at least " if count >= OTHER_PROJECTS_COUNT_LIMIT else ""
+        print_info(f"{at_least}{count} more in other projects; use -A to list them")

@@ -160,7 +160,7 @@ class WaitTracker:
         may_appear = target.kind.name == JOB.name and key not in self.latest
         hint = f"rmctl wait {target} --for=create" if may_appear else ""
         raise ApiStatusError(
-            404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}": {outcome}', hint=hint
+            404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}" {outcome}', hint=hint
         )
 
     def _done(self, key: tuple[str, str, str]) -> None:

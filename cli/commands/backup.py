@@ -34,10 +34,10 @@ def backup(
     output_format = session.output("json")
     _check_store(store)
     if file.is_dir():
-        raise UsageError(f"{file}: is a directory")
+        raise UsageError(f"{file} is a directory")
     if file.exists() and not replace:
         raise UsageError(
-            f"{file}: already exists", hint="use --replace to overwrite it after the new backup is verified"
+            f"{file} already exists", hint="use --replace to overwrite it after the new backup is verified"
         )
     temp_path = file.with_name(f".{file.name}.new")
     try:

@@ -62,7 +62,7 @@ def certificate(
     session: Session = context.obj
     session.output()
     if to.exists():
-        raise UsageError(f"{to}: already exists")
+        raise UsageError(f"{to} already exists")
     response = _issue_credential(session, name, role, ttl, _named_projects(session), certificate=True)
     write_private(to, response["key"] + response["certificate"])
     out(f"certificate and key for {safe(name)} ({role}) written to {to}")

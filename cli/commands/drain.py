@@ -66,7 +66,10 @@ def drain(
         ),
     ] = None,
     keep_node: Annotated[
-        bool, typer.Option("--keep-node", help="do not terminate the machine (self-registered ones never are)")
+        bool,
+        typer.Option(
+            "--keep-node", help="do not terminate the machine (self-registered machines are never terminated)"
+        ),
     ] = False,
     dry_run: Annotated[
         str, typer.Option("--dry-run", metavar="server", help="show where each job would go, without changing anything")

@@ -236,9 +236,8 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
         fallback_note = "; showing the last output stored on the server" if "rmctl-log-stored" in headers else ""
         warn(f"{missing.replace(',', ', ')} did not return any output{fallback_note}")
     elif empty:
-        print_info(
-            f"job/{key.display_name} has no output{' in that period' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}"
-        )
+        period = " in that period" if query.keys() & {"sinceTime", "sinceSeconds"} else ""
+        print_info(f"job/{key.display_name} has no output{period}")
     if "rmctl-log-untimed" in headers:
         warn("--since was ignored: the server stores only the tail of this output, without timestamps")
     if "rmctl-log-earlier" in headers:

@@ -152,7 +152,7 @@ def _watch_migration(session: Session, target: Target) -> Iterator[Document]:
     with closing(watch(session, topic, Deadline(None))) as changes:
         for change in changes:
             if change.type == "DELETED" or (change.type == "SYNCED" and not seen):
-                raise ApiStatusError(404, "NotFound", f'migration "{target.name}": was deleted')
+                raise ApiStatusError(404, "NotFound", f'migration "{target.name}" was deleted')
             if change.type != "SYNCED":
                 seen = True
                 yield change.document

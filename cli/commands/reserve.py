@@ -51,7 +51,7 @@ def reserve(
     memory: Annotated[int | None, typer.Option(metavar="MIB", help="memory on the same node")] = None,
     cores: Annotated[int | None, typer.Option(metavar="N", help="whole cores on the same node")] = None,
     whole_node: Annotated[bool, typer.Option("--whole-node", help="reserve an entire node")] = False,
-    gang: Annotated[int | None, typer.Option(metavar="N", help="number of replicas to reserve, all or nothing")] = None,
+    gang: Annotated[int | None, typer.Option(metavar="N", help="number of replicas to reserve atomically")] = None,
     domain: Annotated[
         str, typer.Option(metavar="LABEL", help="node label that a gang's nodes must share [default: fabric.domain]")
     ] = "",

@@ -47,7 +47,7 @@ def run(
     command: Annotated[
         list[str] | None, typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="the command to run")
     ] = None,
-    name: Annotated[str, typer.Option(metavar="NAME", help="name of the bundle [default: run- and a number]")] = "",
+    name: Annotated[str, typer.Option(metavar="NAME", help="name of the bundle [default: run-NUMBER]")] = "",
     image: Annotated[
         str, typer.Option(metavar="IMAGE", help="container image to run in; without COMMAND, runs its default command")
     ] = "",

@@ -97,7 +97,7 @@ def list_servers(session: Session, names: list[str], output_format: str, *, head
         if not names or member["name"] in names
     ]
     if missing := sorted(set(names) - {member["name"] for member in members}):
-        raise ApiStatusError(404, "NotFound", f'server "{safe(missing[0])}": not found', hint="rmctl get servers")
+        raise ApiStatusError(404, "NotFound", f'server "{safe(missing[0])}" not found', hint="rmctl get servers")
     if output_format == "name":
         out_lines([safe(member["name"]) for member in members])
     elif output_format not in ("", "wide"):

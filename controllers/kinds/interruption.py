@@ -266,7 +266,7 @@ def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
     if node.status.phase in GONE_PHASES:
         return condition("Ready", True, "NodeGone", f"{node.name} is gone{tally}")
     if rule == "ignore":
-        return condition("Ready", True, "Ignored", f"ignored: pool {node.spec.pool} ignores recommendations")
+        return condition("Ready", True, "Ignored", f"pool {node.spec.pool} ignores rebalance recommendations")
     if rule == "cordon":
         message = f"{node.name} is cordoned; its jobs stay because pool {node.spec.pool} does not drain on a rebalance"
         return condition("Ready", True, "Cordoned", message)

@@ -131,7 +131,7 @@ def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condi
     if status.is_finished:
         yield condition("Abortable", False, "Finished", "the move has finished")
     elif status.strategy is not None and is_committed(status.strategy, phase):
-        why = f"the old instance on {status.source_node} was told to stop, so the move must run to completion"
+        why = f"the old instance on {status.source_node} has been asked to stop, so the move must run to completion"
         yield condition("Abortable", False, "PastPointOfNoReturn", why)
     else:
         yield condition("Abortable", True, "BeforePointOfNoReturn", "the old instance is still serving")

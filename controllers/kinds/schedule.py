@@ -34,7 +34,7 @@ class ScheduleController:
             planned = next_time(spec.cron, spec.time_zone, facts.now)
         missing = len(spec.wakes) - len(view)
         absent = f"; {missing} of {len(spec.wakes)} not found" if missing else ""
-        message = f"next run at {rfc3339(planned)} will reconcile {counted(len(view), 'resource')}{absent}"
+        message = f"will next reconcile {counted(len(view), 'resource')} at {rfc3339(planned)}{absent}"
         return Decision(
             ScheduleStatus(
                 next_run_at=planned,

@@ -50,7 +50,7 @@ EXPLANATIONS = {
     NO_ALIAS: "a string that starts with this character must be quoted",
     "found character": "a string that starts with this character must be quoted",
     "mapping values are not allowed": 'unexpected ":": check the indentation and the line above, or quote the value',
-    "expected <block end>, but found '<scalar>'": "unexpected text after a value: quote it all, and escape ' as ''",
+    "expected <block end>, but found '<scalar>'": "unexpected trailing text: quote the value, and escape ' as ''",
     "expected <block end>": "wrong indentation: sibling fields and list items must start in the same column",
     NO_COLON: "expected NAME: VALUE",
     UNCLOSED_QUOTE: "unterminated quoted string",
@@ -193,7 +193,7 @@ class _Builder:
 
     def open_key(self, top: _OpenCollection, key: object, offset: int) -> None:
         if not isinstance(key, str):
-            hint = "; quote the key, or use a point as the decimal separator" if type(key) is int else ""
+            hint = "; quote the key, or use a period as the decimal separator" if type(key) is int else ""
             raise top.position.error(f"keys must be strings, got {_describe(key)}{hint}", offset)
         top.key = Position(offset, top.position, key)
         if key in top.value:

@@ -55,7 +55,7 @@ def _url_problem(url: str) -> str | None:
 
 
 def _setup(setup: str) -> Iterator[Finding]:
-    problem = "must not contain a NUL character" if "\0" in setup else _placeholder_problem(setup)
+    problem = "must not contain a null character" if "\0" in setup else _placeholder_problem(setup)
     if problem is not None:
         yield Finding("machine.setup", setup, problem)
 

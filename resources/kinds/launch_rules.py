@@ -117,7 +117,7 @@ def _reservation(tier: Tier, reservation: str | None) -> Iterator[Finding]:
 def _warnings(tier: Tier, machine: Machine) -> Iterator[str]:
     name = quoted(tier.name)
     if tier.launch_mode == "reserved" and machine.capacity_reservation is None:
-        outcome = f"tier {name} launches like on-demand despite launchMode: reserved"
+        outcome = f"tier {name} launches on-demand instances despite launchMode: reserved"
         yield f"machine.capacityReservation: not set, so {outcome}; specify the reservation to launch into"
     if tier.kind != "oci":
         return

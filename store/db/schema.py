@@ -113,7 +113,7 @@ def check_revision(path: Path, recorded: int) -> int:
     if uses_wal and newest < recorded:
         restore = shlex.join(["rmctl", "restore", str(path), "--replace", "--data", str(path.parent)])
         raise Refused(
-            f"{path} has lost its newest changes: it ends at revision {newest}, but revision {recorded} was stored. "
+            f"{path} has lost its latest changes: it ends at revision {newest}, but revision {recorded} was stored. "
             f"They were in {path.name}-wal: put that file back, or restore a backup. "
             f"To continue without them: {restore}"
         )

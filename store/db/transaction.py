@@ -95,9 +95,9 @@ class PinnedConnection:
 class Tx:
     """A read or write transaction, passed to every store function.
 
-    `notifications` holds the notifications that are delivered in order to the store's listeners after COMMIT. A request that is
-    rolled back produces none. Followers receive them earlier, through `follow`, as soon as the subtransaction that
-    produced them completes.
+    `notifications` holds the notifications that are delivered in order to the store's listeners after COMMIT. A
+    request that is rolled back produces none. Followers receive them earlier, through `follow`, as soon as the
+    subtransaction that produced them completes.
 
     Set `corrupt_rows` to a dict to make list queries skip corrupt rows and record them there. While it is None, a
     corrupt row is an error.

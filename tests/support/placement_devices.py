@@ -111,7 +111,8 @@ def assignment(world, request, node, tier, scope=ALL):
 
 def shortage_reason(usable, every, wanted, ask):
     if every > usable:
-        return f"has {usable:g} {ask.kind} free where {format_selector(ask.selector)}, {wanted:g} needed ({every:g} free in all)"
+        selector = format_selector(ask.selector)
+        return f"has {usable:g} {ask.kind} free where {selector}, {wanted:g} needed ({every:g} free in all)"
     return f"has {usable:g} {ask.kind} free, {wanted:g} needed"
 
 

@@ -85,7 +85,7 @@ class ReplayRoutes(RouteGroup):
             raise Problem(
                 404,
                 "NotFound",
-                f"event {text}: not found, or not a placement decision",
+                f"event {text} not found, or not a placement decision",
                 hint="list events with rmctl events -o json",
             )
         return messages.json_response(

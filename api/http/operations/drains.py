@@ -98,6 +98,6 @@ def check_nodes(tx: Tx, nodes: list[str]) -> None:
 def _drain(tx: Tx, node: str, document: Document, by: str) -> Document:
     drain, outcome = drains.request(tx, node, document)
     if outcome != "unchanged":
-        verb = "started the drain" if outcome == "created" else "tightened the drain"
+        verb = "started the drain" if outcome == "created" else "escalated the drain"
         audit.record(tx, drain.ref, drain.uid, verb, by=by, reason=drain.spec.reason)
     return {"node": node, "outcome": outcome, "drain": show(tx, drain)}

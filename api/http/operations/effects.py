@@ -46,7 +46,7 @@ def _resolve(tx: Tx, resolution: Resolution, by: str) -> Document:
     current = effects.find(tx, resolution.uid, resolution.key)
     effect_id = printable(f"{resolution.uid}:{resolution.key}")
     if current is None:
-        raise Problem(404, "NotFound", f'effect "{effect_id}": not found')
+        raise Problem(404, "NotFound", f'effect "{effect_id}" not found')
     if current.final:
         raise Problem(409, "Conflict", f'effect "{effect_id}" is already {current.state}')
     stored = effects.resolve(tx, resolution.uid, resolution.key, adopted=resolution.adopt, reason=resolution.reason)

@@ -42,7 +42,7 @@ class HoldRoutes(RouteGroup):
         by = messages.caller(request).name
 
         def hold(tx: Tx) -> Document:
-            audit.record_server_action(tx, "held all effects", by=by, reason=reason)
+            audit.record_server_action(tx, "paused all effects", by=by, reason=reason)
             return hold_document(pauses.hold_effects(tx, reason, by))
 
         return messages.json_response(await self._threads.write(hold))

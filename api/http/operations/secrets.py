@@ -79,7 +79,7 @@ class SecretRoutes(RouteGroup):
             stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
             deleted = secrets.remove(tx, project, name, key)
             if not deleted:
-                raise Problem(404, "NotFound", f'secret "{name}": not found' + (f" with key {key}" if key else ""))
+                raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
             audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
             users = _jobs_by_secret(tx, project)
             used = {

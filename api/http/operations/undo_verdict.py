@@ -56,7 +56,7 @@ def verdict_of(tx: Tx, guard: Guard) -> Verdict:
         and resource.generation == guard.members[0].generation
         and generations.origin(tx, resource).guarded
     ):
-        return Wait("waiting for the apply's own undo guard to decide")
+        return Wait("waiting for the outcome of the apply's undo guard")
     return judge(guard, observed, tx.now)
 
 

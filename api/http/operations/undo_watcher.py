@@ -67,7 +67,7 @@ class UndoWatcher:
             try:
                 await self._settle(guard, verdict)
             except Exception as error:  # noqa: BLE001  one guard must not block the others
-                log.warning("cannot settle an undo guard; retrying", guard=guard.id, error=str(error))
+                log.warning("cannot resolve an undo guard; retrying", guard=guard.id, error=str(error))
                 delay = max(delay, ERROR_BACKOFF_SECONDS)
         return delay if verdicts else None
 

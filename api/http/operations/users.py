@@ -69,7 +69,7 @@ class UserRoutes(RouteGroup):
             return revoked
 
         if not await self._threads.write(write):
-            raise Problem(404, "NotFound", f'token "{printable(name)}": not found')
+            raise Problem(404, "NotFound", f'token "{printable(name)}" not found')
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"})
 
     async def _issue(self, request: Request) -> Response:

@@ -110,7 +110,7 @@ RunFunction = Callable[[Request, Target, Form], Awaitable[str]]
 
 @dataclass(frozen=True)
 class Action:
-    """An action. `applies_to` tests whether it applies to a target; `run` runs it and returns a message with an undo hint."""
+    """An action. `applies_to` selects its targets; `run` performs it and returns a message with an undo hint."""
 
     title: str
     role: str
@@ -272,7 +272,7 @@ async def _resume(request: Request, target: Target, _form: Form) -> str:
 
 async def _confirm_reconcile(_request: Request, _target: Target) -> Confirmation:
     return Confirmation(
-        "The resource will be reconciled now. This happens automatically; you are only skipping the wait."
+        "The resource will be reconciled now. This only skips the wait for the next automatic reconcile."
     )
 
 

@@ -151,7 +151,7 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, 
     where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
     changing = lines.changing()
     lead = f"{counted(changing, 'resource is', 'resources are')} being updated." if changing else ""
-    return f"All is well: {jobs}{where}.", lead, ""
+    return f"Everything is healthy: {jobs}{where}.", lead, ""
 
 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:

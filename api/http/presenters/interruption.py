@@ -31,7 +31,7 @@ class InterruptionPresenter(Presenter[Interruption]):
         return joined(status.kind, "no deadline" if deadline is None else "deadline passed", lapse)
 
     def has_subject(self) -> bool:
-        return self.ready.reason != "Withdrawn"
+        return True
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
@@ -51,7 +51,7 @@ class InterruptionPresenter(Presenter[Interruption]):
         drains = (cause_row(DrainPresenter(drain, tx.now)),) if drain else ()
         sections = [
             Section("drain", "Drain", drains),
-            Section("moved-jobs", "Moved in time", tuple(Link(job_ref(job)) for job in status.moved_jobs)),
+            Section("moved-jobs", "Moved before the deadline", tuple(Link(job_ref(job)) for job in status.moved_jobs)),
             Section("lost-jobs", "Lost with the machine", tuple(Link(job_ref(job)) for job in status.lost_jobs)),
         ]
         return Findings(sections, (f"rmctl why node/{node}" if status.outcome else f"rmctl get drain/{node} -w",))

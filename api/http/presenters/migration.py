@@ -49,7 +49,7 @@ class MigrationPresenter(Presenter[Migration]):
             case "lost":
                 return f"did not move {job}, which was rescheduled: {reason}."
             case None:
-                return f"is moving {job}{route}: {self.ready.message.rstrip('.') or 'not started yet'}."
+                return f"is moving {job}{route}: it {self.ready.message.rstrip('.') or 'has not started yet'}."
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status

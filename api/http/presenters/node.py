@@ -52,10 +52,8 @@ class NodePresenter(Presenter[Node]):
         return joined(state, "spare" if self.resource.is_spare else "", *blocks)
 
     def has_subject(self) -> bool:
-        """Messages about a cloud instance's launch or termination already have the instance as their subject."""
-        status, reason = self.resource.status, self.ready.reason
-        is_launching = reason in (*LAUNCH_REASONS, "Provisioning") and status.machine is not None
-        return is_launching or (reason == "Lost" and status.given_up and self.resource.spec.provider != "agent")
+        """Messages about a cloud instance's launch already have the instance as their subject."""
+        return self.ready.reason in (*LAUNCH_REASONS, "Provisioning") and self.resource.status.machine is not None
 
     def closed_reasons(self) -> list[str]:
         return list(dict.fromkeys(block.reason.lower() for block in self.resource.status.no_schedule))
@@ -85,7 +83,7 @@ class NodePresenter(Presenter[Node]):
         yield Section("jobs", "Jobs", tuple(f"job/{name}" for name in self.resource.status.jobs))
         causes = ((Link(cause.resource.ref), cause.summary()) for cause in moves.evacuations(tx, self.resource.name))
         rows = tuple((name, summary.reason, summary.detail) for name, summary in causes)
-        yield Section("leaving", "Jobs are leaving because of", rows)
+        yield Section("leaving", "Jobs are leaving due to", rows)
 
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         node = self.resource
@@ -103,7 +101,7 @@ class NodePresenter(Presenter[Node]):
 
     def _usage(self) -> str:
         vcpu, devices = self.resource.status.capacity.get("vcpu"), self.true_condition("DevicesUnhealthy")
-        claimed = f"{vcpu.reserved:g} of {vcpu.cap:g} vcpu claimed" if vcpu else ""
+        claimed = f"{vcpu.reserved:g} of {vcpu.cap:g} vCPU claimed" if vcpu else ""
         claims = joined(claimed, counted(len(self.resource.status.jobs), "job"))
         return joined(claims, devices.message if devices else "", separator="; ")
 
@@ -120,7 +118,7 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
         for row in ledger.block_rows(tx, node.name)
     )
     yield Section("blocks", "Unschedulable because", blocks)
-    yield Section("leaving", "Jobs are leaving because of", tuple(map(cause_row, moves.evacuations(tx, node.name))))
+    yield Section("leaving", "Jobs are leaving due to", tuple(map(cause_row, moves.evacuations(tx, node.name))))
     claims = tuple(
         (name, f"{_amount(name, claimed)} of {_amount(name, claimable)}{UNITS.get(name, '')} claimed")
         for name, (claimable, claimed) in windows.reserved_total(tx, node.name).items()
@@ -152,7 +150,9 @@ def _failing_termination(tx: Tx, node: Node) -> EffectRecord | None:
 
 
 def _termination_failure(node: Node, termination: EffectRecord) -> str:
-    verb = "has not confirmed the termination of" if termination.code in TRANSIENT_CODES else "refused to terminate"
+    verb = (
+        "has not confirmed the termination of" if termination.code in TRANSIENT_CODES else "rejected the termination of"
+    )
     instance = f"{node.status.provider_id}, which may still be running and incurring charges"
     return f"{node.ref}: {node.spec.provider} {verb} {instance}: {on_one_line(termination.error or '').rstrip('.')}."
 

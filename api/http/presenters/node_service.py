@@ -21,7 +21,9 @@ class NodeServicePresenter(Presenter[NodeService]):
     kind = "node-service"
 
     def has_subject(self) -> bool:
-        return self.ready.reason != "AllRunning" or not self.resource.status.desired
+        if self.ready.reason == "AllRunning":
+            return not self.resource.status.desired
+        return self.ready.reason not in ("Starting", "CrashLooping")
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status

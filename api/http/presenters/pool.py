@@ -115,7 +115,7 @@ def _prospective(tier: TierStatus) -> str:
 
 
 def _free(tier: TierStatus) -> str:
-    return f"{format_number(tier.free_capacity)} vcpu free"
+    return f"{format_number(tier.free_capacity)} vCPU free"
 
 
 def _type_row(type_: TypeStatus) -> Row:

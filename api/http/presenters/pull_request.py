@@ -38,7 +38,7 @@ class PullRequestPresenter(Presenter[Defined]):
     kind = "pull-request"
 
     def has_subject(self) -> bool:
-        return self.ready.reason not in ("Merged", "Merging")
+        return self.ready.reason not in ("Merged", "Merging", "Closed", "ApprovalPending", "Conflict")
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.document, self.resource.status.own

@@ -95,7 +95,7 @@ def preview_admission(
                     )
             case SparePool() as spares:
                 obstacle = services.plan_spares(tx, spares, scratch)
-                item["warnings"] = [f"{spares.ref} would be short of spares: {obstacle}"] if obstacle else []
+                item["warnings"] = [f"{spares.ref} would have too few spares: {obstacle}"] if obstacle else []
             case _:
                 pass
         items.append(item)

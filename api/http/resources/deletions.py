@@ -21,7 +21,8 @@ def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Prob
     for job in resources.children(tx, resource.uid):
         node = resources.find(tx, Ref("node", job.status.node)) if isinstance(job, Job) and job.status.node else None
         if node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up:
-            cause = f"{job.ref} cannot be stopped while node {node.name} is {node.status.phase}"
+            state = "lost" if node.status.phase == "lost" else "not responding"
+            cause = f"{job.ref} cannot be stopped while node {node.name} is {state}"
             command = f"rmctl node lost {node.name}   # if it will not come back"
             is_limited = caller is not None and caller.is_limited
             return being_deleted(ref, since, cause, hint=ask_administrator(command) if is_limited else command)

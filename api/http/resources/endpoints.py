@@ -289,7 +289,7 @@ def kind_of(request: Request) -> Kind:
     if kind is None:
         raise Problem(404, "NotFound", f'kind "{envelope.printable(plural)}" not found')
     if "project" in request.path_params and not kind.namespaced:
-        raise Problem(404, "NotFound", f"{kind.plural} are cluster-wide: use /apis/rmctl/v1/{kind.plural}")
+        raise Problem(404, "NotFound", f"{kind.plural} are cluster-scoped: use /apis/rmctl/v1/{kind.plural}")
     return kind
 
 

@@ -229,7 +229,7 @@ def get_run(tx: Tx, run_id: str, caller: Caller) -> RunRecord:
     """Return a workflow run. Raises a 404 problem if it does not exist or the caller cannot see its project."""
     run = workflow_runs.by_id(tx, run_id)
     if run is None or not caller.can_access(run.owner.project):
-        raise Problem(404, "NotFound", f'run "{printable(run_id)}": not found')
+        raise Problem(404, "NotFound", f'run "{printable(run_id)}" not found')
     return run
 
 

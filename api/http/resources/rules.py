@@ -92,7 +92,7 @@ def removed_system_label_errors(live: AnyResource, labels: Mapping[str, str]) ->
 
 
 def _system_label_error(key: str) -> FieldError:
-    return FieldError(f"metadata.labels.{key}", "the rmctl/ label prefix is reserved")
+    return FieldError(f"metadata.labels.{key}", "the rmctl/ prefix is reserved for system labels")
 
 
 def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, after: Document) -> Problem | None:
@@ -119,7 +119,7 @@ def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem |
         return None
     name = job_display_name(job.name)
     message = f"is running to completion, and a {verb} would interrupt it; wait, or run `rmctl stop {name} --now`"
-    hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT evicts it"
+    hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT   # evicts it"
     return conflict(job.ref, message, hint=hint)
 
 

@@ -47,7 +47,9 @@ Overwrite = Annotated[bool, typer.Option("--overwrite", help="overwrite existing
 Selector = Annotated[
     str, typer.Option("-l", "--selector", metavar="SELECTOR", help="select resources of the kind by label")
 ]
-DryRun = Annotated[str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without storing")]
+DryRun = Annotated[
+    str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without saving the change")
+]
 MetadataChanges = Mapping[str, str | None]
 """Labels or annotations to set. A value of None removes the key."""
 
@@ -184,7 +186,7 @@ def patch(
     ] = "",
     type_: Annotated[str, typer.Option("--type", metavar="merge|strategic|json", help=PATCH_TYPE_HELP)] = "merge",
     dry_run: Annotated[
-        str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without storing")
+        str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without saving the change")
     ] = "",
 ) -> int:
     """Change fields of a resource. In a merge patch, null removes a field."""

@@ -211,7 +211,10 @@ def _ready(status: AlertStatus, sending: Sequence[str]) -> Condition:
         return condition("Ready", True, "Watching", f"{problems}; sending to {', '.join(sending)}")
     last = "" if status.last_sent_at is None else f"; last message at {rfc3339(float(int(status.last_sent_at)))}"
     return condition(
-        "Ready", True, "Watching", f"{problems}{last}, to {', '.join(delivery.to for delivery in status.deliveries)}"
+        "Ready",
+        True,
+        "Watching",
+        f"{problems}{last}; recipients: {', '.join(delivery.to for delivery in status.deliveries)}",
     )
 
 

@@ -58,7 +58,5 @@ def on_one_node(bundle: Bundle, jobs: Sequence[Job]) -> Iterator[tuple[str, Job]
             nodes = {job.status.node for job in placed}
             if len(placed) > 1 and len(nodes) == 1:
                 last = placed[-1]
-                yield (
-                    f"SameNode: {job_display_name(placed[0].name)} to {last.spec.job_name} are all on {last.status.node}",
-                    last,
-                )
+                first = job_display_name(placed[0].name)
+                yield f"SameNode: {first} through {last.spec.job_name} are all on {last.status.node}", last

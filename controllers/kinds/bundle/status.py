@@ -95,7 +95,7 @@ def ready_condition(
     summary = _describe_counts(job_counts) + describe_unready_entries(bundle, jobs)
     if broken_by is not None:
         cause = broken_by.verdict.message
-        return condition("Ready", False, "Broken", f"is broken by {broken_by.status.job}: {cause}")
+        return condition("Ready", False, "Broken", f"is broken because {broken_by.status.job} failed: {cause}")
     if problem:
         reason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")

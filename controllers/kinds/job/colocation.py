@@ -44,7 +44,7 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     """Plan to leave only if another node fits the whole group and is not known to lack any of its programs."""
     view, others = builder.view, colocated_jobs(builder)
     reasons = {
-        node: f"cannot run the program of {job_display_name(mate.ref.name)}" for mate in others for node in mate.lacking
+        node: f"cannot run the command of {job_display_name(mate.ref.name)}" for mate in others for node in mate.lacking
     }
     nodes_to_leave = reasons.keys() | {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     if not others or not nodes_to_leave:
@@ -87,7 +87,8 @@ def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
     staying = [peer for peer in colocated_jobs(builder) if peer.node == node and not peer.is_moving]
     if not staying:
         return ""
-    return f"must share a node with {job_display_name(staying[0].ref.name)}, which is not moving; drain the node to move both"
+    name = job_display_name(staying[0].ref.name)
+    return f"must share a node with {name}, which is not moving; drain the node to move both"
 
 
 def have_left(builder: DecisionBuilder, move: Move) -> bool:

@@ -1,7 +1,7 @@
 """Cron scheduling: starts runs when they are due, records their outcomes, and reports their status.
 
-While a run is open, a cron job is placed, started and restarted like any other. `follow_schedule` opens runs, `after_end` closes
-them when an instance has ended, and `report` completes the status.
+While a run is open, a cron job is placed, started and restarted like any other. `follow_schedule` opens runs,
+`after_end` closes them when an instance has ended, and `report` completes the status.
 """
 
 from __future__ import annotations

@@ -105,7 +105,7 @@ def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
         case "done":
             return f"moved{route} by {initiator}{request_reason}{detail}"
         case "lost":
-            return f"lost both instances in its move{route} by {initiator}{request_reason}{detail}"
+            return f"lost both instances while being moved{route} by {initiator}{request_reason}{detail}"
         case _:
             return f"was not moved{route} by {initiator}{request_reason}{detail}"
 

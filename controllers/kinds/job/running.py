@@ -77,9 +77,9 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     """
     spec, node = builder.job.spec, claim.node
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
-        cause = "is no longer needed" if not is_draining_node(builder, node) else f"{node} is draining"
+        cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
         released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
-        return released.report(_starting(f"{cause}: releasing its capacity on {node}"), next_reconcile=builder.now)
+        return released.report(_starting(f"is releasing its capacity on {node}: {cause}"), next_reconcile=builder.now)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)

@@ -104,7 +104,7 @@ def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus
         return None
     within = f"within {format_duration(timeout)}"
     if effect.state == "applied":
-        message = f"the agent of {effect.external_ref} did not connect {within}"
+        message = f"the agent on {effect.external_ref} did not connect {within}"
         return LaunchFailure(BOOT_TIMEOUT, message, message, accepted=True)
     error = effect.error or "no response"
     code = THROTTLED if effect.code == THROTTLED else UNREACHABLE
@@ -150,7 +150,7 @@ def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str,
         phase,
         status,
         _not_ready("Booting", f"{progress}; unless it connects by {rfc3339(float(int(deadline)))}, {consequence}"),
-        terminate=Terminate(issued_at=now, reason="startup grace expired: its agent never connected")
+        terminate=Terminate(issued_at=now, reason="startup grace period expired: its agent never connected")
         if expired
         else None,
         next_check=deadline if now < deadline else None,

@@ -32,7 +32,7 @@ INTERRUPTED = "Interrupted"
 INTERRUPTIONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
 MISMATCHES: dict[DatabaseMismatch, str] = {
     "StaleDatabase": (
-        "is not connected: its agent has followed a restore that replaced this server's database. "
+        "is not connected: its agent has switched to a restored copy of this server's database. "
         "Stop this server; to keep its database instead, back it up and restore it"
     ),
     "ForeignDatabase": (
@@ -135,7 +135,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             message = f"is not responding; it will be declared lost after {timeout} without a heartbeat"
             return condition("Ready", None, "Silent", message)
         case "lost" if liveness.terminated:
-            return condition("Ready", False, "Lost", "its instance has been terminated")
+            return condition("Ready", False, "Lost", "is lost: its instance has been terminated")
         case "lost" if liveness.given_up:
             return condition("Ready", False, "Lost", "is lost and is not expected to return")
         case "lost":

@@ -373,7 +373,7 @@ def _retry_termination(effect: EffectRecord, message: str, code: str) -> Deferre
 
 
 def _ended(machine: CloudInstance) -> Rejected:
-    reason = machine.message or machine.reason or "no reason was given"
+    reason = machine.message or machine.reason or "no reason given"
     return _rejected(
         machine.reason or "TERMINATED", f"{machine.provider_id} was launched but has since terminated: {reason}"
     )

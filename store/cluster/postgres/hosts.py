@@ -107,7 +107,7 @@ class Hosts:
         )
         host = hosts_of(best.parameters)
         if self.durable is not None and best.store != self.store:
-            raise _combine({host: Unavailable(f"it does not hold store {self.store}"), **errors})
+            raise _combine({host: Unavailable(f"it does not contain store {self.store}"), **errors})
         if not best.up_to_date and best.timeline < self._timeline:
             raise _combine({host: Unavailable("it is a former primary that is missing the latest commits"), **errors})
         reached = {hosts_of(candidate.parameters) for candidate in candidates}

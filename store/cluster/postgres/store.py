@@ -105,7 +105,7 @@ class PostgresStore(SharedStore):
                 hosts.store = store_id = ensure_store_id(connection, environment)
                 if lock.store not in ("", store_id):
                     raise Refused(
-                        f"{describe(url)} does not hold store {lock.store}, which this server used before: "
+                        f"{describe(url)} does not contain store {lock.store}, which this server used before: "
                         f"check --store, restore a backup, or remove {lock.path} to use it anyway"
                     )
             lock.record_store_id(store_id)
@@ -141,7 +141,7 @@ class PostgresStore(SharedStore):
                 "`rmctl backup FILE --store URL`, then `rmctl restore FILE --store URL --replace`"
             )
         raise Refused(
-            f"{self.address} has lost its newest changes: it ends at revision {newest}, "
+            f"{self.address} has lost its latest changes: it ends at revision {newest}, "
             f"but revision {seen} was stored. {advice}"
         )
 
