@@ -51,7 +51,7 @@ def since(tx: Tx, known: Position) -> tuple[Position, list[str]]:
     if known.number and (not rows or rows[0].server != known.server):
         raise OutOfStep("the database has lost changes that this server has seen: it was restored, or has failed over")
     newest = Position(rows[-1].number, rows[-1].server) if rows else known
-    return newest, [row.notifications for row in rows if row.notifications]
+    return newest, [row.notes for row in rows if row.notes]
 
 
 def trim(tx: Tx, oldest: int) -> None:

@@ -18,7 +18,7 @@ from tests.architecture.tree import ROOT, project
 UNITS = ROOT / "cli" / "units"
 AGENT_USER = "rmctl-agent.service.d/user.conf"
 PROGRAM = "/usr/local/bin/rmctl"
-PAGE = (ROOT / "docs" / "services.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "systemd.md").read_text(encoding="utf-8")
 
 
 def service(name: str) -> dict[str, str]:

@@ -144,7 +144,7 @@ class DrainLaws:
             if drain.is_active:
                 yield f"{drain.ref} is still in phase {drain.status.phase}"
         for notice in resources.list_all(tx, "interruption"):
-            if notice.in_force:
+            if notice.is_active:
                 yield f"{notice.ref} is still active"
         for node in self._world.nodes:
             if not self._blocked_by[node.name]:

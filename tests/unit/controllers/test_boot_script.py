@@ -190,7 +190,7 @@ def test_install_uses_the_locked_dependencies_despite_transient_failures(
         "user.conf",
     ]
     (useradd,) = instance.calls("useradd")
-    assert f"{useradd}\n" in (ROOT / "docs/services.md").read_text(encoding="utf-8")
+    assert f"{useradd}\n" in (ROOT / "docs/systemd.md").read_text(encoding="utf-8")
     assert any("docker.io" in call.split() for call in instance.calls("apt-get"))
     assert instance.calls("usermod", "systemctl") == [
         "systemctl daemon-reload",

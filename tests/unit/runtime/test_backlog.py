@@ -227,9 +227,9 @@ def test_offers_stop_when_no_job_fits(pool):
         pool.add(f"b{number}", devices=[{"class": "fpga", "count": 1}])
     assert pool.free() == 1
     pool.wait(1)
-    reconciles = pool.passes.ran
+    reconciles = pool.passes.reconcile_count
     pool.wait(10)
-    assert pool.passes.ran == reconciles
+    assert pool.passes.reconcile_count == reconciles
 
 
 @pytest.mark.parametrize(("jobs", "seconds"), [(5, 30), (10, 30), (25, 75)])

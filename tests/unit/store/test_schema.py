@@ -429,7 +429,7 @@ def test_an_in_progress_job_migration_survives_the_upgrade(tmp_path: Path) -> No
             ("StartJob", "held.primary.web"),
         ]
         (drain,) = resources.list_all(tx, "drain")
-        assert (drain.status.phase, drain.runs) == ("done", False)
+        assert (drain.status.phase, drain.is_active) == ("done", False)
 
 
 def test_a_spec_that_an_older_release_stored_can_be_restored(tmp_path: Path) -> None:
