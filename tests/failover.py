@@ -24,7 +24,7 @@ from tests.support.waiting import until
 JOBS_PER_NODE = 10
 HUNG_SECONDS = 60
 NODE_OF_NEW_JOB = "SELECT status::json->>'node' FROM resources WHERE kind = 'job' AND starts_with(name, 'meanwhile.')"
-STALLED_SERVER_MESSAGE = "ended the connection of a stalled server"
+STALLED_SERVER_MESSAGE = "terminated the connection of a stalled server"
 FAULTS = ("kill -9", "ended connections", "hung server", "database crash")
 
 

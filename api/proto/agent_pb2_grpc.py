@@ -45,8 +45,9 @@ class AgentsServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Session(self, request_iterator, context):
-        """The first message up is Hello, the first down is Welcome. A refused Hello ends the stream with UNAUTHENTICATED or
-        PERMISSION_DENIED; a message that breaks the rules below ends it with INVALID_ARGUMENT.
+        """The agent first sends Hello, and the server first sends Welcome. A rejected Hello closes the stream with
+        UNAUTHENTICATED or PERMISSION_DENIED, or with FAILED_PRECONDITION if the server's epoch is older than the agent's.
+        A message that violates the rules below closes it with INVALID_ARGUMENT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

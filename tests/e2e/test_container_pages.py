@@ -30,7 +30,7 @@ def test_the_commands_with_images_succeed(tmp_path: Path) -> None:
     with an_engine(tmp_path) as site, a_fleet() as fleet:
         image = f"{site.registry}/any:1"
         site.push_scripts(image, PROGRAMS)
-        pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "run"))
+        pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "one-off-commands"))
         pages = IMAGE.sub(rf"\g<1>{image}", pages).replace("[5432/tcp]", "[15432/tcp]")  # PostgreSQL may be using it
         manifest = pages.partition("<!-- file: shop.yaml -->")[2].partition("<!--")[0]
         (tmp_path / "shop.yaml").write_text(textwrap.dedent(manifest))

@@ -80,7 +80,7 @@ def _check(path: Path, acknowledged: set[str], survey: Survey) -> None:
         survey.outcomes[f"damaged ({error})"] += 1
         return
     except Refused as refused:
-        survey.outcomes["lost" if "has lost its newest changes" in str(refused) else str(refused)] += 1
+        survey.outcomes["lost" if "has lost its latest changes" in str(refused) else str(refused)] += 1
         return
     lost = acknowledged - stored
     survey.max_lost = max(survey.max_lost, len(lost))

@@ -57,7 +57,7 @@ def a_demo() -> Iterator[Demo]:
             try:
                 assert process.stdout is not None
                 banner = "".join(takewhile(lambda line: not line.startswith("Following events"), process.stdout))
-                assert "Web page" in banner, f"the demo exited early:\n{banner}"
+                assert "Web UI" in banner, f"the demo exited early:\n{banner}"
                 yield Demo(data, banner)
             finally:
                 process.terminate()
