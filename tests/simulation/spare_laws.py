@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 UNCORDON_GRACE_SECONDS = 10.0
 """Grace period after an uncordon, during which a reconcile may not count the spare yet."""
 UNSETTLED = frozenset({"Provisioning", "BackingOff"})
+
+RELEASED_SPARE = re.compile(r".*(surplus spares? in pool local|spare-pool/local is being deleted)")
 
 
 class SpareLaws:
@@ -44,7 +47,7 @@ class SpareLaws:
                 self._nodes[resource.name] = resource
                 if is_new and resource.spec.spare is not None and is_managed(resource):
                     self._check_launch(resource)
-            case Drain(spec=spec) if spec.reason.endswith(("too many in pool local", "spare-pool/local is deleted")):
+            case Drain(spec=spec) if RELEASED_SPARE.fullmatch(spec.reason):
                 node = self._nodes.get(resource.name)
                 if node is not None and not node.is_spare:
                     self._world.fail(f"{node.ref} is terminated as a spare, but has run a job")
