@@ -117,6 +117,13 @@ class Owned(Refused):
     """Another server or command is using the data directory."""
 
 
+class DatabaseExists(Refused):
+    """A restore would overwrite a database."""
+
+    def __init__(self, location: object) -> None:
+        super().__init__(f"{location} already holds a database")
+
+
 class Newer(Refused):
     """The database was written by a newer release."""
 

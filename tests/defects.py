@@ -114,13 +114,22 @@ def play(defect: Defect, budget: int) -> int:
 
 
 def verdict(defect: Defect, budget: int = BUDGET) -> tuple[bool, str]:
-    """Run the simulation in a subprocess, and return whether it caught the defect, along with its output."""
-    command = [sys.executable, "-B", "-m", "tests.defects", "--play", defect.name, str(budget)]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    output = result.stdout.strip() or f"not found in {budget} seeds of {defect.profile} from {defect.seed}"
-    return result.returncode == 0, output if result.returncode < 2 and not result.stderr else result.stderr.strip()[
-        -500:
-    ]
+    """Return whether the simulation catches the defect, and its output. The same seed must pass without the defect."""
+    result = _run("tests.defects", "--play", defect.name, str(budget))
+    if result.returncode > 1 or result.stderr:
+        return False, result.stderr.strip()[-500:]
+    if result.returncode:
+        return False, f"not found in {budget} seeds of {defect.profile} from {defect.seed}"
+    output = result.stdout.strip()
+    profile, seed = output.partition(":")[0].split()
+    if _run("tests.simulation", "0", seed, profile, "--seeds", "1").returncode:
+        return False, f"the seed also fails without the defect: {output}"
+    return True, output
+
+
+def _run(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-B", "-m", *arguments]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 def main(names: list[str]) -> int:

@@ -134,7 +134,7 @@ def restore(
     """Verify a backup and restore it into a data directory or PostgreSQL. Stop the servers that use it first."""
     session: Session = context.obj
     output_format = session.output("json")
-    from rmctl.store.errors import StoreError
+    from rmctl.store.errors import DatabaseExists, StoreError
     from rmctl.store.maintenance import backups
     from rmctl.store.maintenance import restore as restoring
 
@@ -154,7 +154,7 @@ def restore(
             result = restoring.restore(file, data_dir, by=_user(), now=session.now(), replace=replace)
             verified, aside = result.verified, result.aside
     except StoreError as error:
-        hint = "use --replace to move it aside" if "holds a database" in str(error) else ""
+        hint = "use --replace to move it aside" if isinstance(error, DatabaseExists) else ""
         raise BadEnvironment(str(error), hint=hint) from None
     except OSError as error:
         raise BadEnvironment(f"{error.filename or file}: {(error.strerror or str(error)).lower()}") from None

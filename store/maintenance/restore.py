@@ -17,7 +17,7 @@ from rmctl.resources.registry import KINDS
 from rmctl.store import pauses
 from rmctl.store.db.engine import DATABASE, check_local_file_system
 from rmctl.store.db.lock import lock_directory
-from rmctl.store.errors import Refused
+from rmctl.store.errors import DatabaseExists, Refused
 from rmctl.store.maintenance import backups, epochs
 from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.resource_rows import checksum
@@ -50,7 +50,7 @@ def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool =
     try:
         database = directory / DATABASE
         if database.exists() and not replace:
-            raise Refused(f"{directory} already holds a database")
+            raise DatabaseExists(directory)
         staged = directory / f"{DATABASE}.restored"
         staged.unlink(missing_ok=True)
         _copy(file, staged)

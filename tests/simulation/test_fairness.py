@@ -164,7 +164,7 @@ def test_a_failing_reconcile_backs_off_and_reports_its_error() -> None:
         pools = {name: resources.get(tx, Ref("pool", name)) for name in ("huge", "faulty", "well")}
         pool_events = {name: events.list_for(tx, Ref("pool", name), without=LIFECYCLE_EVENTS) for name in pools}
     for name, expected in (
-        ("huge", "TooLarge: status is over its limit of 1048576 bytes"),
+        ("huge", "TooLarge: status exceeds the limit of 1048576 bytes"),
         ("faulty", "RuntimeError: this controller has a fault"),
     ):
         times = bench.controller.reconciled_at[name]

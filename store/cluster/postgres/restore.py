@@ -17,7 +17,7 @@ from rmctl.store.db.lock import lock_directory
 from rmctl.store.db.schema import Schema, find_store_id
 from rmctl.store.db.tables import workflow_runs
 from rmctl.store.db.transfer import replace_rows
-from rmctl.store.errors import Refused
+from rmctl.store.errors import DatabaseExists, Refused
 from rmctl.store.maintenance import backups
 from rmctl.store.maintenance import restore as files
 
@@ -42,7 +42,7 @@ def restore(file: Path, url: str, directory: Path, *, by: str, now: float, repla
             schema.check_no_running_servers(target, "restore")
             if find_store_id(target) is not None:
                 if not replace:
-                    raise Refused(f"{describe(url)} already holds a database")
+                    raise DatabaseExists(describe(url))
                 saved_copy = directory / f"replaced-{int(now)}.db"
                 backups.copy_rows(target, saved_copy)
             replace_rows(source, target)
