@@ -11,6 +11,16 @@ ORDER = ("pending", "placing", "preparing", "stoppingSource", "startingTarget", 
 PHASE_SECONDS = 2.0
 LIMITS = {"placing": 30, "preparing": 600, "stoppingSource": 45, "startingTarget": 120}
 FINAL_PHASES = ("done", "aborted", "lost")
+PHASE_MESSAGES = {
+    "pending": "is waiting for its turn",
+    "placing": "is looking for a target node",
+    "preparing": "is preparing the new instance on node-b",
+    "stoppingSource": "is stopping the old instance on node-a",
+    "startingTarget": "is starting the new instance on node-b",
+    "done": "is running on node-b",
+    "aborted": "was aborted",
+    "lost": "lost both instances and is restarting",
+}
 
 
 def phases(names: tuple[str, ...], since: float) -> list[Object]:
@@ -30,7 +40,7 @@ def a_migration(
     """`names` are the phases so far."""
     phase = names[-1]
     past = phase in ("stoppingSource", "startingTarget")
-    message = {"preparing": "prepares the new instance on node-b", "done": "runs on node-b"}.get(phase, phase)
+    message = PHASE_MESSAGES[phase]
     ready = ("True" if phase == "done" else "False", phase[0].upper() + phase[1:], message)
     abortable = (
         ("False", "Finished") if phase in FINAL_PHASES else ("False", "PastPointOfNoReturn") if past else ("True", "X")
@@ -68,8 +78,8 @@ def a_moving_job(name: str, migration: str, *names: str, reason: str = "") -> Ob
     job = a_running_job(name, "node-a", 4181, migration=migration, move=move)
     to = f" to {target}" if target else ""
     job["status"]["conditions"] = [
-        a_condition("Ready", "True", "Moving", f"runs on node-a, and moves{to}"),
-        a_condition("Moving", "True", "Migrating", f"moves{to}, phase {names[-1]} of migration/{migration}"),
+        a_condition("Ready", "True", "Moving", f"is running on node-a, and is moving{to}"),
+        a_condition("Moving", "True", "Migrating", f"is moving{to}, in phase {names[-1]} of migration/{migration}"),
     ]
     return job
 
@@ -104,17 +114,17 @@ def an_interruption(node: str, ready: tuple[str, str, str], **status: Any) -> Ob
 
 def moves_in_progress() -> dict[str, list[Object]]:
     """node-a is draining before a reclaim. One job has moved, one is moving, one is waiting and one is stuck."""
-    no_fit = "waits for a place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
+    no_fit = "is waiting for a node: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
     return {
         "interruptions": [an_interruption("node-a", ("False", "Draining", "3 jobs left on node-a"))],
         "drains": [
             a_drain(
                 "node-a",
-                ("False", "Waiting", "waits for 1 job"),
+                ("False", "Waiting", "is waiting for big/primary/app"),
                 ("big/primary/app", "stuck", no_fit),
-                ("hello/primary/web", "migrating", "prepares the new instance on node-b"),
-                ("music/primary/web", "migrating", "waits for its turn"),
-                ("news/primary/web", "migrated", "runs on node-c"),
+                ("hello/primary/web", "migrating", "is preparing the new instance on node-b"),
+                ("music/primary/web", "migrating", "is waiting for its turn"),
+                ("news/primary/web", "migrated", "is running on node-c"),
                 force=True,
             )
         ],

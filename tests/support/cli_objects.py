@@ -76,7 +76,7 @@ def a_running_job(name: str, node: str, pid: int, *ports: str, **fields: Any) ->
     zone = f"zone-{node[-1]}"
     return a_job(
         name,
-        ("True", "Running", f"runs on {node}"),
+        ("True", "Running", f"is running on {node}"),
         node=node,
         tier="local",
         zone=zone,
@@ -93,7 +93,7 @@ NO_FIT = "no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vcpu free,
 def a_waiting_job(name: str) -> Object:
     return a_job(
         name,
-        ("False", "NoFit", f"waits for a place: {NO_FIT}"),
+        ("False", "NoFit", f"is waiting for a node: {NO_FIT}"),
         spec={
             "requirements": {
                 "requiredCapacity": 6,
@@ -111,7 +111,7 @@ def a_waiting_job(name: str) -> Object:
 
 CRASHING = (
     "keeps crashing: exit 1 after 2.5s, next start at 02:40:36Z."
-    " 5 of 6 restarts used: one more exit breaks bundle/weather."
+    " 5 of 6 restarts used: one more exit will break bundle/weather."
 )
 
 
@@ -121,7 +121,7 @@ def a_crashing_job(name: str = "weather/primary/encode", **fields: Any) -> Objec
         ("False", "CrashLooping", CRASHING),
         conditions=(
             a_condition("CrashLooping", "True", "RepeatedExit", "5 exits, all code 1"),
-            a_condition("Unschedulable", "False", "Placed", "node-a, capacity kept for the next start"),
+            a_condition("Unschedulable", "False", "Placed", "node-a, capacity held for the next start"),
         ),
         **{
             "phase": "backoff",
@@ -140,7 +140,7 @@ def a_node(name: str, reserved: float, count: int, **fields: Any) -> Object:
     spec = {"pool": "local", **fields.pop("spec", {})}
     jobs = [f"app-{number}/primary/web" for number in range(count)]
     defaults = {"phase": "running", "zone": f"zone-{name[-1]}", "capacity": {"vcpu": vcpu}, "jobs": jobs}
-    message = f"is connected, {reserved:g} of 4 vcpu claimed, {count} job{'s' * (count != 1)}"
+    message = f"is connected, {reserved:g} of 4 vCPU claimed, {count} job{'s' * (count != 1)}"
     return an_object(
         "node", name, fields.pop("ready", ("True", "Connected", message)), spec=spec, **{**defaults, **fields}
     )
@@ -149,16 +149,16 @@ def a_node(name: str, reserved: float, count: int, **fields: Any) -> Object:
 ONE_JOB = {"jobs": [{"jobName": "report", "command": ["true"]}]}
 
 
-def a_bundle(name: str, ready: tuple[str, str, str], *, copies: int = 1, **status: Any) -> Object:
-    policy = {"resiliencePolicy": {"sameNode": "forbid"}} if copies == 2 else {}
-    fields = {"age": 36, "state": "live", "replicaCount": copies, **status}
+def a_bundle(name: str, ready: tuple[str, str, str], *, replicas: int = 1, **status: Any) -> Object:
+    policy = {"resiliencePolicy": {"sameNode": "forbid"}} if replicas == 2 else {}
+    fields = {"age": 36, "state": "live", "replicaCount": replicas, **status}
     return an_object("bundle", name, ready, spec={"pool": "local", **ONE_JOB, **policy}, **fields)
 
 
 def a_pool() -> Object:
     tier = {"name": "local", "kind": "local-servers", "scaleOut": "fixed", "packingStrategy": "spread"}
     tiers = [{"name": "local", "nodes": 3, "freeCapacity": 8.0}]
-    ready = ("True", "HasCapacity", "3 nodes, 4 of 12 vcpu claimed, 1 job waits")
+    ready = ("True", "HasCapacity", "3 nodes, 4 of 12 vCPU claimed, 1 job waiting")
     return an_object("pool", "local", ready, age=41, spec={"tiers": [tier]}, nodeCount=3, tiers=tiers)
 
 
@@ -166,20 +166,24 @@ def the_demo() -> dict[str, list[Object]]:
     """Return the demo's objects, keyed by plural kind name."""
     restarted = {"attempt": 3, "restarts": {"lastHour": 2, "ceiling": 6, "failed": 2}}
     manual = {"startMode": "manual"}
-    message = "is stopped: `rmctl start standby/primary/report` starts it"
+    message = "is stopped: run `rmctl start standby/primary/report` to start it"
     dormant = a_job("standby/primary/report", ("True", "Dormant", message), spec=manual, age=15, phase="dormant")
     return {
         "pools": [a_pool()],
         "spare-pools": [],
         "nodes": [a_node("node-b", 1.5, 2), a_node("node-a", 1, 2), a_node("node-c", 1.5, 2)],
         "bundles": [
-            a_bundle("channel", ("True", "AllRunning", "4 of 4 jobs run; primary zone-b, backup zone-c"), copies=2),
-            a_bundle("flaky", ("True", "AllRunning", "1 of 1 job runs; 2 restarts in the last hour"), age=33),
-            a_bundle("hello", ("True", "AllRunning", "1 of 1 job runs"), age=38),
             a_bundle(
-                "standby", ("True", "Dormant", "is stopped: `rmctl start standby/primary/report` starts it"), age=15
+                "channel", ("True", "AllRunning", "4 of 4 jobs running; primary zone-b, backup zone-c"), replicas=2
             ),
-            a_bundle("ultra-hd", ("False", "NoFit", "0 of 1 job runs, 1 waits"), age=16),
+            a_bundle("flaky", ("True", "AllRunning", "1 of 1 job running; 2 restarts in the last hour"), age=33),
+            a_bundle("hello", ("True", "AllRunning", "1 of 1 job running"), age=38),
+            a_bundle(
+                "standby",
+                ("True", "Dormant", "is stopped: run `rmctl start standby/primary/report` to start it"),
+                age=15,
+            ),
+            a_bundle("ultra-hd", ("False", "NoFit", "0 of 1 job running, 1 waiting"), age=16),
         ],
         "jobs": [
             a_running_job("channel/backup/encode", "node-c", 4188),

@@ -27,12 +27,12 @@ class CliResult(NamedTuple):
 Rmctl = Callable[..., CliResult]
 
 
-def at_terminal(api: FakeApi, *words: str, **environment: str) -> str:
+def at_terminal(api: FakeApi, *args: str, **environment: str) -> str:
     """Run a command in a pseudo-terminal. Returns its output, followed by whether it imported rich."""
     ours, theirs = pty.openpty()
     clean = {name: text for name, text in os.environ.items() if name not in ("NO_COLOR", "TERM", "COLUMNS")}
     with subprocess.Popen(
-        [sys.executable, "-c", REPORT, "--server", api.address, *words],
+        [sys.executable, "-c", REPORT, "--server", api.address, *args],
         stdin=subprocess.DEVNULL,
         stdout=theirs,
         stderr=theirs,

@@ -107,7 +107,7 @@ class FakeApi:
         self.requests.append(request)
         replies = self._replies.get(f"{request.method} {request.path}")
         if replies is None:
-            return status(404, "NotFound", f"{request.path}: not found")
+            return status(404, "NotFound", f"{request.path} not found")
         with self._lock:
             reply = replies.pop(0) if len(replies) > 1 else replies[0]
         return reply if isinstance(reply, Response) else reply(request)

@@ -12,14 +12,14 @@ import pytest
 from rmctl.cli.errors import CliError
 from rmctl.cli.manifests.documents import Manifest, load
 
-Refusal = Callable[..., str]
+LoadError = Callable[..., str]
 
 
 @pytest.fixture
-def refusal(tmp_path: Path) -> Refusal:
+def load_error(tmp_path: Path) -> LoadError:
     """Load an invalid file, check for exit code 2, and return the error line without the directory."""
 
-    def refused(data: bytes | str, name: str = "file.json") -> str:
+    def error_line(data: bytes | str, name: str = "file.json") -> str:
         path = tmp_path / name
         path.write_bytes(data.encode() if isinstance(data, str) else data)
         with pytest.raises(CliError) as caught:
@@ -28,7 +28,7 @@ def refusal(tmp_path: Path) -> Refusal:
         (line,) = caught.value.lines()
         return line.replace(f"{tmp_path}/", "")
 
-    return refused
+    return error_line
 
 
 def load_text(tmp_path: Path, text: str, name: str = "file.json") -> list[Manifest]:
@@ -45,14 +45,14 @@ def load_text(tmp_path: Path, text: str, name: str = "file.json") -> list[Manife
         (" \n\t ", "file.json: empty manifest"),
         ('{"kind":"Job"', "file.json:1:14: unexpected end of JSON"),
         ('{"kind":"Jo', "file.json:1:12: unexpected end of JSON"),
-        ("{} {}", "file.json:1:4: data after the end of the document; a line of --- separates documents"),
+        ("{} {}", "file.json:1:4: unexpected data after the document; separate documents with a --- line"),
         ("[]", "file.json:1:1: manifest must be an object or a List"),
         ('"x"', "file.json:1:1: manifest must be an object or a List"),
         ("null", "file.json:1:1: manifest must be an object or a List"),
         ("42", "file.json:1:1: manifest must be an object or a List"),
-        ('{"spec":{"replicas":NaN}}', "file.json:1:21: spec.replicas: NaN is not JSON"),
-        ('{"spec":{"replicas":-Infinity}}', "file.json:1:21: spec.replicas: -Infinity is not JSON"),
-        ('{"spec":{"replicas":Infinity}}', "file.json:1:21: spec.replicas: Infinity is not JSON"),
+        ('{"spec":{"replicas":NaN}}', "file.json:1:21: spec.replicas: NaN is not valid JSON"),
+        ('{"spec":{"replicas":-Infinity}}', "file.json:1:21: spec.replicas: -Infinity is not valid JSON"),
+        ('{"spec":{"replicas":Infinity}}', "file.json:1:21: spec.replicas: Infinity is not valid JSON"),
         ('{"spec":{"replicas":1e400}}', "file.json:1:21: spec.replicas: number out of range"),
         ('{"n":1e-400}', "file.json:1:6: n: number out of range"),
         ('{"n":' + "9" * 4301 + "}", "file.json:1:6: n: integer outside the 64-bit range"),
@@ -60,19 +60,19 @@ def load_text(tmp_path: Path, text: str, name: str = "file.json") -> list[Manife
         ('{"n":-9223372036854775809}', "file.json:1:6: n: integer outside the 64-bit range"),
         ('{"a":1,"a":2}', 'file.json:1:8: a: duplicate key "a"'),
         ('{"spec":{\n  "a": 1,\n  "a": 2}}', 'file.json:3:3: spec.a: duplicate key "a"'),
-        ("[" * 1_000_000, "file.json:1:65: nesting deeper than 64"),
-        ('{"spec":{"x":' + "[" * 990 + "]" * 990 + "}}", "file.json:1:76: nesting deeper than 64"),
-        ('{"metadata":{"labels":{"x":"\\ud800"}}}', "file.json:1:28: metadata.labels.x: not valid Unicode text"),
+        ("[" * 1_000_000, "file.json:1:65: nested more than 64 levels deep"),
+        ('{"spec":{"x":' + "[" * 990 + "]" * 990 + "}}", "file.json:1:76: nested more than 64 levels deep"),
+        ('{"metadata":{"labels":{"x":"\\ud800"}}}', "file.json:1:28: metadata.labels.x: invalid Unicode"),
     ],
 )
-def test_json_is_parsed_strictly(refusal: Refusal, text: str, line: str) -> None:
-    assert refusal(text) == line
+def test_json_is_parsed_strictly(load_error: LoadError, text: str, line: str) -> None:
+    assert load_error(text) == line
 
 
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("{'a':1}", 'file.json:1:2: expected a key in quotes, found "\'"'),
+        ("{'a':1}", 'file.json:1:2: expected a quoted key, found "\'"'),
         ('{"a" 1}', 'file.json:1:6: a: expected ":", found "1"'),
         ('{"a":1 "b":2}', 'file.json:1:8: expected "," or "}", found """'),
         ('{"a":[1 2]}', 'file.json:1:9: a: expected "," or "]", found "2"'),
@@ -81,18 +81,18 @@ def test_json_is_parsed_strictly(refusal: Refusal, text: str, line: str) -> None
         ('{"a":tru}', 'file.json:1:6: a: expected a value, found "t"'),
         ('{"a":"\\x"}', "file.json:1:7: a: invalid escape in a string"),
         ('{"a":"\\u12g4"}', "file.json:1:7: a: invalid escape in a string"),
-        ('{"a":"\x1b"}', "file.json:1:7: a: control character in a string; write it as \\u001b"),
-        ('{"a":1,}', 'file.json:1:8: expected a key in quotes, found "}"; remove the comma before it'),
+        ('{"a":"\x1b"}', "file.json:1:7: a: control character in a string; escape it as \\u001b"),
+        ('{"a":1,}', 'file.json:1:8: expected a quoted key, found "}"; remove the comma before it'),
         ('{"a":[1, ]}', 'file.json:1:10: a[1]: expected a value, found "]"; remove the comma before it'),
         ('// x\n{"a":1}', 'file.json:1:1: expected a value, found "/"; JSON has no comments'),
         (
             '```json\n{"a":1}\n```',
-            'file.json:1:1: expected a value, found "`"; remove the ``` lines of Markdown',
+            'file.json:1:1: expected a value, found "`"; remove the Markdown code fences (```)',
         ),
     ],
 )
-def test_a_json_syntax_error_reports_its_position(refusal: Refusal, text: str, line: str) -> None:
-    assert refusal(text) == line
+def test_a_json_syntax_error_reports_its_position(load_error: LoadError, text: str, line: str) -> None:
+    assert load_error(text) == line
 
 
 def test_valid_json_edge_cases_are_accepted(tmp_path: Path) -> None:
@@ -102,8 +102,8 @@ def test_valid_json_edge_cases_are_accepted(tmp_path: Path) -> None:
 
 
 @pytest.mark.req("B17")
-def test_a_spec_over_one_mebibyte_is_rejected(refusal: Refusal) -> None:
-    line = refusal('{"kind":"bundle","spec":{"x":"' + "a" * 1_048_569 + '"}}')
+def test_a_spec_over_one_mebibyte_is_rejected(load_error: LoadError) -> None:
+    line = load_error('{"kind":"bundle","spec":{"x":"' + "a" * 1_048_569 + '"}}')
     assert line == "file.json:1:18: spec is 1048577 bytes, limit is 1048576 (1 MiB)"
 
 
@@ -120,11 +120,11 @@ def test_a_byte_order_mark_is_ignored(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.req("B22", "B24")
 @pytest.mark.parametrize("name", ["file.json", "file.yaml"])
-def test_only_utf8_is_accepted(refusal: Refusal, name: str) -> None:
+def test_only_utf8_is_accepted(load_error: LoadError, name: str) -> None:
     utf16 = f"{name}: not UTF-8 (it looks like UTF-16)"
     text = '{"a":1}'
-    assert [refusal(text.encode(code), name) for code in ("utf-16", "utf-16-le", "utf-16-be")] == [utf16] * 3
-    assert refusal(b'{"metadata":{"name":"\xff\xfe"}}', name) == f"{name}: not UTF-8 at byte 21"
+    assert [load_error(text.encode(code), name) for code in ("utf-16", "utf-16-le", "utf-16-be")] == [utf16] * 3
+    assert load_error(b'{"metadata":{"name":"\xff\xfe"}}', name) == f"{name}: invalid UTF-8 at byte 21"
 
 
 def billion_laughs() -> str:
@@ -139,18 +139,18 @@ def billion_laughs() -> str:
     [
         (
             billion_laughs(),
-            "file.yaml:2:10: a1[0]: aliases are not allowed; a text that starts with * must be in quotes",
+            "file.yaml:2:10: a1[0]: aliases are not allowed; quote strings that start with *",
         ),
         (
             "schedule: {cron: */15 * * * *}",
-            "file.yaml:1:18: schedule.cron: aliases are not allowed; a text that starts with * must be in quotes",
+            "file.yaml:1:18: schedule.cron: aliases are not allowed; quote strings that start with *",
         ),
-        ("schedule:\n  cron: * * * * *", "file.yaml:2:9: text that starts with this character must be in quotes"),
-        ("a: *", "file.yaml:1:4: text that starts with this character must be in quotes"),
-        ("[" * 3000, "file.yaml:1:65: nesting deeper than 64"),
+        ("schedule:\n  cron: * * * * *", "file.yaml:2:9: a string that starts with this character must be quoted"),
+        ("a: *", "file.yaml:1:4: a string that starts with this character must be quoted"),
+        ("[" * 3000, "file.yaml:1:65: nested more than 64 levels deep"),
         ("spec:\n  a: 1\n  a: 2\n", 'file.yaml:3:3: spec.a: duplicate key "a"'),
-        ("a: .nan", "file.yaml:1:4: a: NaN is not JSON"),
-        ("a: -.inf", "file.yaml:1:4: a: -Infinity is not JSON"),
+        ("a: .nan", "file.yaml:1:4: a: NaN cannot be represented in JSON"),
+        ("a: -.inf", "file.yaml:1:4: a: -Infinity cannot be represented in JSON"),
         ("a: 99999999999999999999", "file.yaml:1:4: a: integer outside the 64-bit range"),
         ("a: 1e400", "file.yaml:1:4: a: number out of range"),
         (
@@ -159,7 +159,7 @@ def billion_laughs() -> str:
         ),
         (
             "1: a",
-            "file.yaml:1:1: keys must be strings, got 1; put it in quotes, or write a decimal number with a point",
+            "file.yaml:1:1: keys must be strings, got 1; quote the key, or use a period as the decimal separator",
         ),
         ("? [a]\n: b", "file.yaml:1:3: keys must be strings, got a list"),
         ("- a", "file.yaml:1:1: manifest must be an object or a List"),
@@ -167,34 +167,34 @@ def billion_laughs() -> str:
             "services: {web: {image: nginx}}",
             (
                 "file.yaml:1:1: a compose file is not a manifest; "
-                "write each service as a job of a bundle: rmctl init bundle NAME"
+                "define each service as a job in a bundle, starting from rmctl init bundle NAME"
             ),
         ),
         ("just text", "file.yaml:1:1: manifest must be an object or a List"),
         ("# nothing\n", "file.yaml: empty manifest"),
         (
             "a: b: c",
-            'file.yaml:1:5: unexpected ":": check the indentation and the line above, or quote the text',
+            'file.yaml:1:5: unexpected ":": check the indentation and the line above, or quote the value',
         ),
-        ("a:\n\tb: 1", "file.yaml:2:1: a tab is not allowed here: YAML is indented with spaces"),
+        ("a:\n\tb: 1", "file.yaml:2:1: tabs are not allowed here: indent YAML with spaces"),
         (
             "```yaml\na: 1\n```",
-            "file.yaml:1:1: ` cannot start a text: quote it, or remove the ``` lines of Markdown",
+            "file.yaml:1:1: a value cannot start with `: quote it, or remove the Markdown code fences (```)",
         ),
-        ("a: @b", "file.yaml:1:4: text that starts with this character must be in quotes"),
+        ("a: @b", "file.yaml:1:4: a string that starts with this character must be quoted"),
         (
             "a:\n   b: 1\n  c: 2",
-            "file.yaml:3:3: wrong indentation: fields of one object start in the same column, and so do items",
+            "file.yaml:3:3: wrong indentation: sibling fields and list items must start in the same column",
         ),
         ("a: 1\nb\nc: 2", "file.yaml:2:1: expected NAME: VALUE"),
-        ("a: 1\nb: 'c\nd: 2", "file.yaml:2:4: this quote is not closed"),
-        ("a: [1, 2", "file.yaml:1:9: expected ',' or ']', but got the end of the text"),
-        ('a: "\x1b"', "file.yaml:1:5: character that YAML does not allow"),
-        ('a: "\\ud800"', "file.yaml:1:4: a: not valid Unicode text"),
+        ("a: 1\nb: 'c\nd: 2", "file.yaml:2:4: unterminated quoted string"),
+        ("a: [1, 2", "file.yaml:1:9: expected ',' or ']', but got the end of the input"),
+        ('a: "\x1b"', "file.yaml:1:5: this character is not allowed in YAML"),
+        ('a: "\\ud800"', "file.yaml:1:4: a: invalid Unicode"),
     ],
 )
-def test_yaml_is_restricted_to_the_core_schema(refusal: Refusal, text: str, line: str) -> None:
-    assert refusal(text, "file.yaml") == line
+def test_yaml_is_restricted_to_the_core_schema(load_error: LoadError, text: str, line: str) -> None:
+    assert load_error(text, "file.yaml") == line
 
 
 def test_yaml_1_1_booleans_and_dates_are_strings(tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_yaml_1_1_booleans_and_dates_are_strings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "position"),
     [
         ("a:\u00a01\nb: 2", "1:3"),
         ("a: b\n\u00a0\u00a0c: 2", "2:1"),
@@ -213,8 +213,10 @@ def test_yaml_1_1_booleans_and_dates_are_strings(tmp_path: Path) -> None:
         ("a\u00a0: b", "1:1"),
     ],
 )
-def test_a_no_break_space_used_as_whitespace_is_reported(refusal: Refusal, text: str, place: str) -> None:
-    assert refusal(text, "file.yaml").startswith(f"file.yaml:{place}: a no-break space (U+00A0) is not a space")
+def test_a_no_break_space_used_as_whitespace_is_reported(load_error: LoadError, text: str, position: str) -> None:
+    assert load_error(text, "file.yaml").startswith(
+        f"file.yaml:{position}: a no-break space (U+00A0) is not whitespace"
+    )
 
 
 def test_a_no_break_space_inside_a_string_is_preserved(tmp_path: Path) -> None:
@@ -234,9 +236,9 @@ def test_multiple_documents_and_lists_are_flattened_in_order(tmp_path: Path) -> 
 
 
 @pytest.mark.req("B72")
-def test_duplicate_documents_are_rejected(refusal: Refusal) -> None:
+def test_duplicate_documents_are_rejected(load_error: LoadError) -> None:
     text = "\n---\n".join(f"kind: pool\nmetadata: {{name: {name}}}" for name in "aba")
-    assert refusal(text, "file.yaml") == "file.yaml:8:12: pool/a: defined twice, first at file.yaml:2:12"
+    assert load_error(text, "file.yaml") == "file.yaml:8:12: pool/a: defined twice, first at file.yaml:2:12"
 
 
 def test_a_resource_defined_in_two_files_reports_both_locations(tmp_path: Path) -> None:
@@ -280,12 +282,12 @@ def test_a_flat_bundle_is_converted_and_keeps_its_field_positions(tmp_path: Path
         ('{"bundleId":"a","state":"broken"}', 'file.json:1:17: state: must be "live"'),
         (
             '{"bundleId":"a","replicaCount":2}',
-            "file.json:1:17: replicaCount: cannot be set; it follows from resiliencePolicy",
+            "file.json:1:17: replicaCount: cannot be set; it is derived from resiliencePolicy",
         ),
     ],
 )
-def test_a_flat_bundle_cannot_set_derived_fields(refusal: Refusal, text: str, line: str) -> None:
-    assert refusal(text) == line
+def test_a_flat_bundle_cannot_set_derived_fields(load_error: LoadError, text: str, line: str) -> None:
+    assert load_error(text) == line
 
 
 @pytest.mark.req("B79", "B81")

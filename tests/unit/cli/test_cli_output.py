@@ -63,10 +63,10 @@ EVENTS = [
     },
 ]
 REASONS = {
-    "sentence": f"job/ultra-hd/primary/encode waits for a place: {NO_FIT}",
+    "sentence": f"job/ultra-hd/primary/encode is waiting for a node: {NO_FIT}",
     "sections": [
         {
-            "title": "Why each node was refused",
+            "title": "Why each node was rejected",
             "rows": [
                 ["node-a", "lacks capability nvenc; has 3 vcpu free, 6 needed"],
                 ["node-bb", "has 2.5 vcpu free, 6 needed"],
@@ -95,7 +95,7 @@ def fleet(api: FakeApi) -> FakeApi:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         "get resources",
         "get resources --problems",
@@ -112,11 +112,11 @@ def fleet(api: FakeApi) -> FakeApi:
         "describe job standby/primary/report",
     ],
 )
-def test_output_for_the_example_fleet(fleet: FakeApi, rmctl: Rmctl, golden: Golden, words: str) -> None:
-    result = rmctl(*words.split())
+def test_output_for_the_example_fleet(fleet: FakeApi, rmctl: Rmctl, golden: Golden, args: str) -> None:
+    result = rmctl(*args.split())
     assert (result.code, result.err) == (0, "")
-    name = re.sub("[^a-z0-9]+", "-", words).strip("-")
-    golden(f"cli/{name}.txt", f"$ rmctl {words}\n{result.out}")
+    name = re.sub("[^a-z0-9]+", "-", args).strip("-")
+    golden(f"cli/{name}.txt", f"$ rmctl {args}\n{result.out}")
 
 
 def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None:
@@ -148,19 +148,19 @@ def test_why_and_describe_begin_with_the_same_sentence(fleet: FakeApi, rmctl: Rm
     (job,) = (job for job in the_demo()["jobs"] if job["metadata"]["name"] == "hello.primary.web")
     fleet.on("GET jobs/hello.primary.web/why", Response({"sentence": sentence(job, now=NOW), "sections": []}))
     first = {rmctl(verb, "job/hello/primary/web").out.partition("\n")[0] for verb in ("why", "describe")}
-    assert first == {"job/hello/primary/web runs on node-a, ready for 34s."}
+    assert first == {"job/hello/primary/web is running on node-a, ready for 34s."}
 
 
 def test_rows_are_built_from_conditions_if_the_server_sends_no_table(fleet: FakeApi, rmctl: Rmctl) -> None:
     (pool,) = the_demo()["pools"]
     fleet.on("GET pools", Response({"items": [pool]}))
     fleet.on("GET pools/local", Response(pool))
-    for words in ("get pools", "get pool/local", "get pools -o wide", "get pools --sort-by .metadata.name"):
-        row = rmctl(*words.split()).out.splitlines()[1]
+    for args in ("get pools", "get pool/local", "get pools -o wide", "get pools --sort-by .metadata.name"):
+        row = rmctl(*args.split()).out.splitlines()[1]
         assert row.split()[:5] == ["pool/local", "True", "HasCapacity", "41s", "-"]
-        assert row.endswith("  3 nodes, 4 of 12 vcpu claimed, 1 job waits")
+        assert row.endswith("  3 nodes, 4 of 12 vCPU claimed, 1 job waiting")
     described = rmctl("describe", "pool/local").out.splitlines()
-    assert described[0] == "pool/local: 3 nodes, 4 of 12 vcpu claimed, 1 job waits"
+    assert described[0] == "pool/local: 3 nodes, 4 of 12 vCPU claimed, 1 job waiting"
 
 
 @pytest.mark.parametrize(
@@ -171,11 +171,11 @@ def test_describe_prints_the_generic_parts_if_the_server_sends_no_report(
 ) -> None:
     fleet.on("GET jobs/hello.primary.web/why", why)
     expected = """\
-job/hello/primary/web runs on node-a, ready for 34s.
+job/hello/primary/web is running on node-a, ready for 34s.
 
 Generation  1, observed 1
 Conditions
-  Ready  True  Running  30s  runs on node-a
+  Ready  True  Running  30s  is running on node-a
 Owner       bundle/hello
 Next: rmctl why job/hello/primary/web
 """
@@ -207,7 +207,7 @@ def test_output_for_effects_the_queue_and_events(fleet: FakeApi, rmctl: Rmctl, g
     )
     fleet.on("GET events", Response({"items": EVENTS}))
     outputs = [
-        rmctl(*words.split()).out for words in ("get effects", "get queue", "events", "events job hello/primary/web")
+        rmctl(*args.split()).out for args in ("get effects", "get queue", "events", "events job hello/primary/web")
     ]
     golden("cli/records-and-events.txt", "\n".join(outputs))
     assert fleet.sent("GET", "events")[-1].query["for"] == "job/hello.primary.web"
@@ -217,9 +217,9 @@ def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden)
     """Covers unresponsive and cordoned nodes, a stale status, pending deletions and an unknown kind."""
     api.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
     blocks = [{"reason": "Cordoned", "by": "ana: kernel update"}]
-    silent = ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
+    silent = ("Unknown", "Silent", "is not responding; it will be declared lost after 1m without a heartbeat")
     deleting = {"deletionTimestamp": ago(3)}
-    silent_job = ("Unknown", "NodeSilent", "was heard of last on node-b")
+    silent_job = ("Unknown", "NodeSilent", "is running on node-b, which has not responded since 02:39:30Z")
     for plural, items in {
         "pools": [
             an_object(
@@ -228,7 +228,7 @@ def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden)
                 (
                     "False",
                     "NoNodes",
-                    "has no nodes: `rmctl node join NAME --pool spare` prints the command that adds one",
+                    "has no nodes. Run `rmctl node join NAME --pool spare` to get a join command",
                 ),
             )
         ],
@@ -236,14 +236,20 @@ def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden)
         "nodes": [a_node("node-a", 2, 1, noSchedule=blocks), a_node("node-b", 1, 1, ready=silent)],
         "bundles": [
             an_object(
-                "bundle", "news", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, generation=2, observed=1
+                "bundle", "news", ("True", "AllRunning", "1 of 1 job running"), spec=ONE_JOB, generation=2, observed=1
             ),
-            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), spec=ONE_JOB, metadata=deleting),
-            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, metadata=deleting),
+            an_object(
+                "bundle",
+                "old",
+                ("False", "Deleting", "is being deleted: 1 job left to stop"),
+                spec=ONE_JOB,
+                metadata=deleting,
+            ),
+            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job running"), spec=ONE_JOB, metadata=deleting),
         ],
         "jobs": [a_running_job("old/primary/a", "node-a", 8)],
         "reservations": [],
-        "templates": [an_object("template", "encode", ("True", "Valid", "is valid, 2 images"))],
+        "templates": [an_object("template", "encode", ("True", "Valid", "is valid and lists 2 images"))],
         "schedules": [],
         "webhooks": [],
         "alerts": [],
@@ -280,8 +286,8 @@ def test_untrusted_strings_are_escaped(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.on("GET jobs/hello.primary.web/log", Response("fine\n\x1b[2J\x1b[31mX\tend\n"))
     fleet.on("GET events", Response({"items": [{**EVENTS[0], "message": "a\nb\x1b[0m"}]}))
     printed = [
-        rmctl(*words.split()).out
-        for words in ("get nodes", "describe node node-a", "logs hello/primary/web", "events", "get nodes -o yaml")
+        rmctl(*args.split()).out
+        for args in ("get nodes", "describe node node-a", "logs hello/primary/web", "events", "get nodes -o yaml")
     ]
     assert [text for text in printed if not text.replace("\n", "").replace("\t", "").isprintable()] == []
     assert "is lost: \\x1b[2J\\x1b[31mX\\u202e" in printed[0]

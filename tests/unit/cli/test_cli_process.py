@@ -43,12 +43,12 @@ HEAVY = (
 )
 
 
-def run(api: FakeApi, *words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*RMCTL, "--server", api.address, *words], capture_output=True, text=True, check=False)
+def run(api: FakeApi, *args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*RMCTL, "--server", api.address, *args], capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         "get resources",
         "get job/hello/primary/web",
@@ -67,7 +67,7 @@ def run(api: FakeApi, *words: str) -> subprocess.CompletedProcess[str]:
         "nosuch",
     ],
 )
-def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path, words: str) -> None:
+def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path, args: str) -> None:
     (tmp_path / "file.json").write_text('{"kind": "pool", "metadata": {"name": "a"}}', encoding="utf-8")
     for plural, items in the_demo().items():
         api.lists(plural, *items)
@@ -84,17 +84,17 @@ def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path,
     code = (
         "import sys; from rmctl.cli.main import main; c = main(sys.argv[1:]); print(c, *sys.modules, file=sys.stderr)"
     )
-    line = [*words.replace("FILE", str(tmp_path / "file.json")).split()]
+    line = [*args.replace("FILE", str(tmp_path / "file.json")).split()]
     result = subprocess.run(
         [sys.executable, "-c", code, "--server", api.address, *line], capture_output=True, text=True, check=True
     )
     exit_code, *modules = result.stderr.splitlines()[-1].split()
-    assert exit_code == ("2" if words == "nosuch" else "0"), result.stderr
+    assert exit_code == ("2" if args == "nosuch" else "0"), result.stderr
     assert [name for name in modules if name.partition(".")[0] in HEAVY] == []
 
 
-@pytest.mark.parametrize(("plural", "most"), [("pools", 36), ("resources", 41)])
-def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, most: int) -> None:
+@pytest.mark.parametrize(("plural", "max_modules"), [("pools", 36), ("resources", 41)])
+def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, max_modules: int) -> None:
     """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules."""
     for name, items in the_demo().items():
         api.lists(name, *items)
@@ -111,7 +111,7 @@ def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, most: 
     assert (exit_code, views) == ("0", {"rmctl.cli.views.summary", "rmctl.cli.views.wire"})
     ours = [name for name in modules if name.partition(".")[0] == "rmctl"]
     assert set(modules) - {*ours, "__future__", "gc", "typer._click.decorators"} == set()
-    assert len(ours) <= most, ours
+    assert len(ours) <= max_modules, ours
 
 
 def test_gc_thresholds_are_restored_after_a_command() -> None:
@@ -137,30 +137,30 @@ def test_top_level_help_prints_the_overview(capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == (overview() + "\n") * 3
 
 
-@pytest.mark.parametrize(("words", "same"), [("help", "--help"), ("help server stop", "server stop --help")])
-def test_the_help_verb_matches_the_help_flag(words: str, same: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert (main(words.split()), main(same.split())) == (0, 0)
+@pytest.mark.parametrize(("args", "same"), [("help", "--help"), ("help server stop", "server stop --help")])
+def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert (main(args.split()), main(same.split())) == (0, 0)
     text = capsys.readouterr().out
     assert text == 2 * text[: len(text) // 2]
 
 
 @pytest.mark.parametrize(
-    ("words", "hint"),
+    ("args", "hint"),
     [
-        ("status", "`rmctl get resources` shows everything and its state, `rmctl server status` the server"),
-        ("get pods", "`rmctl get jobs` lists what runs"),
+        ("status", "use `rmctl get resources` for the state of all resources, or `rmctl server status` for the server"),
+        ("get pods", "use `rmctl get jobs` to list jobs"),
         ("why server", "`rmctl server status` describes the server"),
         ("exec -it hello/web -- sh", equivalents.NO_TERMINAL),
-        ("secret get api", "nobody can read a secret back; `rmctl secret list` shows its keys and digests"),
+        ("secret get api", "secret values cannot be read back; `rmctl secret list` shows keys and digests"),
         ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.EXTRA_ARGUMENT]),
         ("secret frob", "rmctl secret --help"),
         ("get jobs --frob", "rmctl get --help"),
-        ("why hello", "write the kind before the name, such as bundle/hello"),
+        ("why hello", "specify the kind before the name, such as bundle/hello"),
     ],
 )
-def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
+def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, args: str, hint: str) -> None:
     api.on("GET /apis/rmctl/v1", Response({"resources": []}))
-    result = rmctl(*words.split())
+    result = rmctl(*args.split())
     assert (result.code, result.err.splitlines()[1:]) == (2, [f"hint: {hint}"])
 
 
@@ -178,16 +178,16 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
         ("git", 'unknown verb "git" (did you mean get?)'),
         ("status", 'unknown verb "status"'),
         ("help frob", 'unknown verb "frob"'),
         ("get --frobnicate jobs", "no such option: --frobnicate"),
-        ("get events", "events have a command of their own"),
+        ("get events", "events are listed by a separate command"),
         ("get", "missing argument 'KIND [NAME]...'"),
         ("get nosuchkind", 'unknown kind "nosuchkind"'),
-        ("get resources hello", "resources: takes no names; write KIND NAME or KIND/NAME"),
+        ("get resources hello", "resources: does not accept names; use KIND NAME or KIND/NAME"),
         (
             "config frob",
             (
@@ -200,12 +200,15 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
         ("get bundls", 'unknown kind "bundls" (did you mean bundles?)'),
         ("get jobs -o xml", '-o "xml": must be one of wide, json, yaml, name, jsonpath'),
         ("get jobs -o jsonpath", "-o jsonpath: an expression is required, such as -o jsonpath={.status.pid}"),
-        ("get jobs -o jsonpath={.a", "jsonpath: a { is not closed"),
+        ("get jobs -o jsonpath={.a", "jsonpath: unclosed {"),
         (
             "get jobs -p Not_A_Name",
             f'project name "Not_A_Name": {LABEL_RULE}',
         ),
-        ("wait bundle/a --timeout -1", '--timeout "-1": write it as 90s, 10m or 1h30m, above zero and at most 366d'),
+        (
+            "wait bundle/a --timeout -1",
+            '--timeout "-1": expected a positive duration of at most 366d, such as 90s, 10m or 1h30m',
+        ),
         (
             "wait bundle/a --for=x",
             '--for "x": must be one of Ready, create, delete, condition=TYPE[=STATUS], jsonpath=EXPRESSION[=VALUE]',
@@ -222,38 +225,38 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
     ],
 )
 @pytest.mark.req("S20", "B86", "B79")
-def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmctl, words: str, line: str) -> None:
+def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmctl, args: str, line: str) -> None:
     api.lists("jobs", a_running_job("a/primary/b", "n", 1))
     api.on("GET /apis/rmctl/v1", Response({"resources": []}))
-    result = rmctl(*words.split())
+    result = rmctl(*args.split())
     assert (result.code, result.out) == (2, "")
     assert result.err.splitlines()[0] == f"rmctl: error: {line}"
     assert all(extra.startswith("hint: ") for extra in result.err.splitlines()[1:])
 
 
 @pytest.mark.parametrize(
-    ("words", "hint"),
+    ("args", "hint"),
     [
         ("node token", "rmctl node token --help"),
         ("effects resolve", "rmctl effects resolve --help"),
         ("config frob", "rmctl config --help"),
         ("get --frob", "rmctl get --help"),
-        ("get -A", "`rmctl get resources` lists all kinds, with -A those of all projects"),
-        ("get nosuchkind", "rmctl api-resources lists the kinds"),
-        ("wait shop", "write the kind before the name, such as bundle/shop"),
+        ("get -A", "`rmctl get resources` lists all kinds; add -A to include all projects"),
+        ("get nosuchkind", "run rmctl api-resources to list the available kinds"),
+        ("wait shop", "specify the kind before the name, such as bundle/shop"),
     ],
 )
-def test_the_hint_points_to_the_relevant_help(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
+def test_the_hint_points_to_the_relevant_help(api: FakeApi, rmctl: Rmctl, args: str, hint: str) -> None:
     api.on("GET /apis/rmctl/v1", Response({"resources": []}))
-    assert rmctl(*words.split()).err.splitlines()[1:] == [f"hint: {hint}"]
+    assert rmctl(*args.split()).err.splitlines()[1:] == [f"hint: {hint}"]
 
 
-@pytest.mark.parametrize("words", ["--help", "--version", "api-resources --help", "nosuch"])
+@pytest.mark.parametrize("args", ["--help", "--version", "api-resources --help", "nosuch"])
 @pytest.mark.parametrize("closed", [">&-", "2>&-", ">&- 2>&-"])
-def test_a_closed_stdout_or_stderr_is_not_an_error(words: str, closed: str) -> None:
-    line = ["sh", "-c", f'exec "$0" -m rmctl {words} {closed}', sys.executable]
+def test_a_closed_stdout_or_stderr_is_not_an_error(args: str, closed: str) -> None:
+    line = ["sh", "-c", f'exec "$0" -m rmctl {args} {closed}', sys.executable]
     result = subprocess.run(line, check=False, capture_output=True, text=True, timeout=60)
-    assert result.returncode == (2 if words == "nosuch" else 0)
+    assert result.returncode == (2 if args == "nosuch" else 0)
     assert "Traceback" not in result.stderr + result.stdout
 
 
@@ -266,37 +269,37 @@ def test_writing_stdout_to_a_full_disk_exits_with_5() -> None:
 
 @pytest.mark.req("S20", "B91", "B92", "B93", "B102")
 @pytest.mark.parametrize(
-    ("answer", "code", "line"),
+    ("response", "code", "line"),
     [
-        (status(404, "NotFound", 'pool "a": not found'), 3, '(NotFound) pool "a": not found'),
+        (status(404, "NotFound", 'pool "a" not found'), 3, '(NotFound) pool "a" not found'),
         (
-            status(409, "Conflict", 'pool "a": changed since you read it (have 7, now 9)'),
+            status(409, "Conflict", 'pool "a" has changed since you read it (have 7, now 9)'),
             3,
-            '(Conflict) pool "a": changed since you read it (have 7, now 9)',
+            '(Conflict) pool "a" has changed since you read it (have 7, now 9)',
         ),
         (status(403, "Forbidden", "the verb delete is missing"), 3, "(Forbidden) the verb delete is missing"),
-        (status(401, "Unauthorized", "not let in"), 3, "(Unauthorized) not let in"),
+        (status(401, "Unauthorized", "invalid token"), 3, "(Unauthorized) invalid token"),
         (status(400, "BadRequest", "selector: column 4: …"), 2, "(BadRequest) selector: column 4: …"),
         (status(500, "InternalError", "broken"), 1, "(InternalError) broken"),
         (Response("<html>", 200), 4, "ADDRESS is not an rmctl server: the response is not a JSON object"),
     ],
 )
 def test_an_api_error_keeps_its_message_and_maps_to_an_exit_code(
-    api: FakeApi, rmctl: Rmctl, answer: Response, code: int, line: str
+    api: FakeApi, rmctl: Rmctl, response: Response, code: int, line: str
 ) -> None:
-    api.on("GET pools/a", answer)
+    api.on("GET pools/a", response)
     result = rmctl("get", "pool/a")
     assert result == CliResult(code, "", f"rmctl: error: {line}\n".replace("ADDRESS", api.address))
 
 
 @pytest.mark.req("S20", "B40")
 @pytest.mark.parametrize(
-    "words", ["get pool/a -o json", "get nosuch -ojson", "git --output=json", "wait pool/a --timeout 0 -o json"]
+    "args", ["get pool/a -o json", "get nosuch -ojson", "git --output=json", "wait pool/a --timeout 0 -o json"]
 )
-def test_errors_are_printed_as_json_with_json_output(api: FakeApi, rmctl: Rmctl, words: str) -> None:
+def test_errors_are_printed_as_json_with_json_output(api: FakeApi, rmctl: Rmctl, args: str) -> None:
     api.on("GET pools/a", status(409, "Conflict", "changed \x1b[31m\u202e"))
     api.on("GET /apis/rmctl/v1", Response({"resources": []}))
-    result = rmctl(*words.split())
+    result = rmctl(*args.split())
     document = json.loads(result.out)
     assert (document["kind"], document["status"], document["details"]["exitCode"]) == ("Status", "Failure", result.code)
     assert result.err.startswith("rmctl: error: ")
@@ -311,8 +314,8 @@ def test_an_unreachable_server_exits_with_4_and_prints_the_address(
     address = f"unix:{tmp_path}/no.sock"
     assert main(["--server", address, "get", "pools"]) == 4
     assert capsys.readouterr().err == (
-        f"rmctl: error: no server answers at {address}: no such file or directory\n"
-        "hint: start a server with `rmctl server`, or give the address of one with --server or RMCTL_SERVER\n"
+        f"rmctl: error: cannot reach the server at {address}: no such file or directory\n"
+        "hint: start a server with `rmctl server`, or specify its address with --server or RMCTL_SERVER\n"
     )
 
 
@@ -339,20 +342,20 @@ def raw_server(handle: Callable[[socket.socket], None]) -> Iterator[str]:
 
 @pytest.mark.req("B89", "B103")
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("reply", "line"),
     [
         (b"\x15\x03\x01\x00\x02\x02\x46", "http://ADDRESS: the server requires TLS"),
         (
             b"SSH-2.0-OpenSSH\r\n",
             "http://ADDRESS is not an rmctl server: the response is not HTTP (SSH-2.0-OpenSSH)",
         ),
-        (b"", "the connection to http://ADDRESS was lost before the server answered: "),
+        (b"", "the connection to http://ADDRESS was lost before the server responded: "),
     ],
 )
-def test_a_non_rmctl_server_exits_with_4(words: bytes, line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_non_rmctl_server_exits_with_4(reply: bytes, line: str, capsys: pytest.CaptureFixture[str]) -> None:
     def handle(connection: socket.socket) -> None:
         connection.recv(1000)
-        connection.sendall(words)
+        connection.sendall(reply)
 
     with raw_server(handle) as address:
         assert main(["--server", address, "get", "pools"]) == 4
@@ -399,8 +402,8 @@ def test_a_broken_pipe_exits_quietly(api: FakeApi) -> None:
 
 
 @pytest.mark.req("B85")
-@pytest.mark.parametrize("words", ["get jobs -w", "logs a/primary/b -f", "wait job/a/primary/b", "events -w"])
-def test_ctrl_c_prints_one_line_and_exits_with_130(api: FakeApi, words: str) -> None:
+@pytest.mark.parametrize("args", ["get jobs -w", "logs a/primary/b -f", "wait job/a/primary/b", "events -w"])
+def test_ctrl_c_prints_one_line_and_exits_with_130(api: FakeApi, args: str) -> None:
     """The server holds the watch open, and SIGINT is sent once the watch request has arrived."""
     watching, finished = threading.Event(), threading.Event()
 
@@ -414,7 +417,7 @@ def test_ctrl_c_prints_one_line_and_exits_with_130(api: FakeApi, words: str) -> 
 
     for path in ("jobs", "jobs/a.primary.b/log", "events"):
         api.on(f"GET {path}", hold)
-    line = [*RMCTL, "--server", api.address, *words.split()]
+    line = [*RMCTL, "--server", api.address, *args.split()]
     with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         watching.wait()
         process.send_signal(signal.SIGINT)
@@ -466,7 +469,7 @@ def test_the_default_server_is_the_socket_in_the_data_directory(
 
 
 @pytest.mark.parametrize(
-    ("words", "token"),
+    ("args", "token"),
     [
         ("get pools", "s3cret"),
         ("--server https://manager.example:7443 get pools", "s3cret"),
@@ -475,7 +478,7 @@ def test_the_default_server_is_the_socket_in_the_data_directory(
     ],
 )
 def test_a_context_token_is_not_sent_to_another_server_implicitly(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, token: str | None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, args: str, token: str | None
 ) -> None:
     path = tmp_path / "config.toml"
     path.write_text(
@@ -483,4 +486,4 @@ def test_a_context_token_is_not_sent_to_another_server_implicitly(
     )
     path.chmod(0o600)
     monkeypatch.setenv("RMCTL_CONFIG", str(path))
-    assert Session(split(words.split())[0]).client.credentials.token == token
+    assert Session(split(args.split())[0]).client.credentials.token == token

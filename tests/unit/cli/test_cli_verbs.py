@@ -96,11 +96,11 @@ def test_apply_reports_conflicting_fields_and_their_manager(api: FakeApi, rmctl:
     conflicts = [{"field": "spec.priority", "asked": 5, "standing": 7, "manager": "ana"}]
     api.on("POST batch", an_outcome("unchanged", kept=conflicts))
     api.on("POST plan", an_outcome("unchanged", kept=conflicts))
-    expected = "bundle/hello: spec.priority stays 7, set by ana; the file says 5"
-    for words in (("apply", "-f", hello), ("apply", "-f", hello, "--dry-run"), ("plan", "-f", hello)):
-        lines = rmctl(*words).err.splitlines()
+    expected = "bundle/hello: spec.priority remains 7 (set by ana); the file has 5"
+    for args in (("apply", "-f", hello), ("apply", "-f", hello, "--dry-run"), ("plan", "-f", hello)):
+        lines = rmctl(*args).err.splitlines()
         assert expected in lines
-        assert "bundle/hello: --force-conflicts applies the values of the file" in lines
+        assert "bundle/hello: use --force-conflicts to apply the values in the file" in lines
 
 
 def test_apply_reports_only_the_differences_in_long_conflicting_values(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
@@ -110,10 +110,10 @@ def test_apply_reports_only_the_differences_in_long_conflicting_values(api: Fake
     api.on("POST batch", an_outcome("unchanged", kept=conflicts))
     live, wanted = f'["{"x" * 80}", "2"]', f'["{"x" * 80}", "1"]'
     assert rmctl("apply", "-f", hello).err.splitlines()[:4] == [
-        f"bundle/hello: spec.jobs[web].command stays {live}, set by ana; the file says {wanted}",
-        "bundle/hello: spec.jobs[web].user stays, set by ana; the file does not have it",
-        'bundle/hello: spec.jobs[db] stays absent, removed by ana; the file says {"jobName": "db", "command": ["y"]}',
-        "bundle/hello: --force-conflicts applies the values of the file",
+        f"bundle/hello: spec.jobs[web].command remains {live} (set by ana); the file has {wanted}",
+        "bundle/hello: spec.jobs[web].user remains set (by ana); the file omits it",
+        f"bundle/hello: spec.jobs[db] remains unset (removed by ana); the file has {json.dumps(db)}",
+        "bundle/hello: use --force-conflicts to apply the values in the file",
     ]
 
 
@@ -148,24 +148,24 @@ def test_a_server_dry_run_is_requested_and_labelled(api: FakeApi, rmctl: Rmctl, 
 
 @pytest.mark.req("B11", "B12", "B13", "B28", "B29", "B30", "B52", "B54", "B57", "B58", "B59", "B63", "B64", "B68")
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "message"),
     [
         ({"spec.priority": True}, "spec.priority: expected an integer, got boolean true"),
         ({"spec.priority": 1.5}, "spec.priority: expected an integer, got 1.5"),
         ({"spec.priority": 100.5}, "spec.priority: expected an integer, got 100.5"),
-        ({"spec.priority": "3"}, 'spec.priority: expected an integer, got text "3"; write a plain number'),
+        ({"spec.priority": "3"}, 'spec.priority: expected an integer, got string "3"; use a plain number'),
         ({"spec.priority": -1001}, "spec.priority: must be >= -1000, got -1001"),
         ({"metadata.name": None}, "metadata.name: required"),
-        ({"metadata.name": 5}, "metadata.name: expected text, got 5"),
-        ({"metadata.name": "a" * 64}, f'metadata.name: at most 63 characters, got "{"a" * 64}"'),
+        ({"metadata.name": 5}, "metadata.name: expected a string, got 5"),
+        ({"metadata.name": "a" * 64}, f'metadata.name: must be at most 63 characters, got "{"a" * 64}"'),
         (
             {"metadata.name": "Job_A"},
             f'metadata.name: {LABEL_RULE}, got "Job_A"',
         ),
-        ({"job.command": []}, "spec.jobs[0].command: expected a non-empty list of texts"),
+        ({"job.command": []}, "spec.jobs[0].command: expected a non-empty list of strings"),
         (
             {"job.command": "ls -la"},
-            'spec.jobs[0].command: expected a list, got text; write its items in brackets, such as [sleep, "600"]',
+            'spec.jobs[0].command: expected a list, got a string; put the items in brackets, such as [sleep, "600"]',
         ),
         ({"job.command": ["a\0b"]}, "spec.jobs[0].command[0]: must not contain a null character"),
         (
@@ -178,7 +178,7 @@ def test_a_server_dry_run_is_requested_and_labelled(api: FakeApi, rmctl: Rmctl, 
     ],
 )
 def test_a_client_dry_run_validates_the_file_without_a_server(
-    api: FakeApi, rmctl: Rmctl, tmp_path: Path, change: dict[str, Any], told: str
+    api: FakeApi, rmctl: Rmctl, tmp_path: Path, change: dict[str, Any], message: str
 ) -> None:
     job: dict[str, Any] = {"jobName": "web", "command": ["true"], "requirements": {"requiredCapacity": 1}}
     job["requirements"]["onRuntimeFailure"] = "avoidSpare"
@@ -193,14 +193,14 @@ def test_a_client_dry_run_validates_the_file_without_a_server(
     assert (result.code, result.out, api.requests) == (2, "", [])
     (line,) = result.err.splitlines()
     assert line.startswith(f"rmctl: error: {tmp_path}/bad.json:1:")
-    assert line.partition(".json:1:")[2].partition(": ")[2] == told
+    assert line.partition(".json:1:")[2].partition(": ")[2] == message
 
 
 @pytest.mark.req("B80")
 def test_empty_input_is_an_empty_manifest(api: FakeApi) -> None:
-    words = [sys.executable, "-m", "rmctl.cli.main", "--server", api.address, "apply", "-f", "-"]
-    empty = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    closed = subprocess.run(["sh", "-c", '"$@" <&-', "sh", *words], capture_output=True, text=True, check=False)
+    args = [sys.executable, "-m", "rmctl.cli.main", "--server", api.address, "apply", "-f", "-"]
+    empty = subprocess.run(args, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    closed = subprocess.run(["sh", "-c", '"$@" <&-', "sh", *args], capture_output=True, text=True, check=False)
     assert {(result.returncode, result.stderr) for result in (empty, closed)} == {
         (2, "rmctl: error: stdin: empty manifest\n")
     }
@@ -219,8 +219,8 @@ def test_plan_shows_placements_and_exits_with_6_if_a_job_is_unschedulable(
         6,
         "bundle/hello would be created\n"
         "  job/hello/primary/web  → node-a  tier local\n"
-        f"  job/hello/backup/web   waits     {NO_FIT}\n",
-        f"1 of 2 jobs would wait. Next: rmctl apply -f {hello}\n",
+        f"  job/hello/backup/web   pending   {NO_FIT}\n",
+        f"1 of 2 jobs would be unschedulable. Next: rmctl apply -f {hello}\n",
     )
 
 
@@ -244,15 +244,15 @@ def test_apply_and_plan_list_the_jobs_that_a_change_stops_or_deletes(api: FakeAp
     api.on("POST plan", an_outcome("configured", placements=[stays], ends=ends, deletes=deletes))
     assert rmctl("apply", "-f", hello, "--dry-run=server").out == (
         "bundle/hello configured (server dry run)\n"
-        "restarts: hello/primary/web\nends: hello/backup/web, hello/primary/db\n"
+        "restarts: hello/primary/web\nstops: hello/backup/web, hello/primary/db\n"
         "deletes: hello/primary/nightly, hello/primary/dump\n"
         "deletes volumes: data of hello/primary/db, old of hello/primary/dump, new of hello/primary/dump\n"
     )
     assert rmctl("plan", "-f", hello).out == (
         "bundle/hello would change\n"
-        "  job/hello/primary/web  on mybox  stays\n"
-        "  job/hello/backup/web       would end (on mybox2)\n"
-        "  job/hello/primary/db       would end (on mybox), and its data would be deleted: data\n"
+        "  job/hello/primary/web  on mybox  unchanged\n"
+        "  job/hello/backup/web       would be stopped (on mybox2)\n"
+        "  job/hello/primary/db       would be stopped (on mybox), and its data would be deleted: data\n"
         "  job/hello/primary/nightly  would be deleted\n"
         "  job/hello/primary/dump     would be deleted, and its data would be deleted: old, new\n"
     )
@@ -264,44 +264,44 @@ def test_plan_shows_randomly_chosen_nodes_and_reservation_use(api: FakeApi, rmct
     api.on("POST plan", an_outcome(placements=[web, train]))
     assert rmctl("plan", "-f", hello).out == (
         "bundle/hello would be created\n"
-        "  job/hello/primary/web    → a  tier local, or c, b: one of them is drawn\n"
+        "  job/hello/primary/web    → a  tier local, or c, b (chosen at random)\n"
         "  job/hello/primary/train  → d  tier local, in its reservation night\n"
     )
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
         (("--vcpu", "1", "--selector", "a = b"), "--selector requires --gpus or --gpu-units"),
         (("--vcpu", "1", "--nvlink"), "--nvlink requires --gpus"),
         (("--gpu-units", "500", "--nvlink"), "--nvlink requires --gpus"),
         (("--gpus", "1", "--domain", "rack"), "--domain requires --gang"),
-        (("--vcpu", "nan"), "--vcpu nan: must be a multiple of 0.001 above zero"),
-        (("--vcpu", "inf"), "--vcpu inf: must be a multiple of 0.001 above zero"),
-        (("--vcpu", "0.0019"), "--vcpu 0.0019: must be a multiple of 0.001 above zero"),
-        (("--vcpu", "1", "--for", "0.3s"), "--for 0.3s: must be whole seconds"),
-        (("--vcpu", "1", "--for", "1500ms"), "--for 1500ms: must be whole seconds"),
+        (("--vcpu", "nan"), "--vcpu nan: must be a positive multiple of 0.001"),
+        (("--vcpu", "inf"), "--vcpu inf: must be a positive multiple of 0.001"),
+        (("--vcpu", "0.0019"), "--vcpu 0.0019: must be a positive multiple of 0.001"),
+        (("--vcpu", "1", "--for", "0.3s"), "--for 0.3s: must be a whole number of seconds"),
+        (("--vcpu", "1", "--for", "1500ms"), "--for 1500ms: must be a whole number of seconds"),
     ],
 )
-def test_invalid_reserve_flags_are_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
-    result = rmctl("reserve", "x", *words)
+def test_invalid_reserve_flags_are_rejected(rmctl: Rmctl, args: tuple[str, ...], line: str) -> None:
+    result = rmctl("reserve", "x", *args)
     assert (result.code, result.out, line in result.err) == (2, "", True), result.err
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
         (("--label", "novalue"), '--label "novalue": expected KEY=VALUE'),
-        (("--label", "a b=c"), '--label "a b=c": expected [PREFIX/]NAME of letters, digits, - _ and .'),
+        (("--label", "a b=c"), '--label "a b=c": expected [PREFIX/]NAME consisting of letters, digits, - _ and .'),
         (("--label", f"k={'x' * 64}"), "at most 63 characters"),
         (("--label", "rmctl/x=1"), "labels that start with rmctl/ are reserved"),
         (("--capability", "a b"), '--capability "a b": expected lower-case letters'),
     ],
 )
 def test_the_agent_command_validates_labels_and_capabilities_locally(
-    rmctl: Rmctl, words: tuple[str, ...], line: str
+    rmctl: Rmctl, args: tuple[str, ...], line: str
 ) -> None:
-    result = rmctl("agent", "--node", "n", "--token", "t", *words)
+    result = rmctl("agent", "--node", "n", "--token", "t", *args)
     assert (result.code, line in result.err) == (2, True), result.err
 
 
@@ -316,7 +316,7 @@ def test_only_expired_reservations_are_hidden_by_default(api: FakeApi, rmctl: Rm
     claims = [{"node": "node-a"}, {"node": "node-b"}, {"node": "node-a"}]
     fields = {"spec": {"pool": "local", "wholeNode": True}, "phase": "active", "allocations": claims}
     active = an_object("reservation", "now", ("True", "Active", "is active"), **fields)
-    expired = an_object("reservation", "gone", ("True", "Expired", "its time is over"), phase="expired")
+    expired = an_object("reservation", "gone", ("True", "Expired", "has ended"), phase="expired")
     api.lists("reservations", active, expired)
     names = [line.split()[0] for line in rmctl("get", "reservations", "--no-headers").out.splitlines()]
     all_names = [line.split()[0] for line in rmctl("get", "reservations", "--all", "--no-headers").out.splitlines()]
@@ -333,17 +333,17 @@ def test_plan_lists_suggestions_and_a_trace_adds_per_node_results(api: FakeApi, 
         "wouldFit": ["it were small"],
     }
     stays = {"job": "hello/backup/web", "node": "node-a", "tier": "local", "sentence": "runs", "answer": "runs"}
-    traced = {**waiting, "trace": f"{NO_FIT}\nNodes\n  node-a  refused  cordoned\n"}
+    traced = {**waiting, "trace": f"{NO_FIT}\nNodes\n  node-a  rejected  cordoned\n"}
     api.on("POST plan", an_outcome(placements=[waiting, stays]), an_outcome(placements=[traced]))
     assert rmctl("plan", "-f", hello).out.splitlines()[1:] == [
-        f"  job/hello/primary/web  waits      {NO_FIT}",
+        f"  job/hello/primary/web  pending    {NO_FIT}",
         "    would fit if",
         "      1. it were small",
-        "  job/hello/backup/web   on node-a  stays",
+        "  job/hello/backup/web   on node-a  unchanged",
     ]
     assert rmctl("place", "-f", hello).out.splitlines()[2:] == [
         "    Nodes",
-        "      node-a  refused  cordoned",
+        "      node-a  rejected  cordoned",
         "    would fit if",
         "      1. it were small",
     ]
@@ -393,34 +393,37 @@ def test_wait_exits_with_8_if_the_resource_is_stalled(api: FakeApi, rmctl: Rmctl
 
 @pytest.mark.req("S20")
 def test_wait_exits_with_7_on_timeout(api: FakeApi, rmctl: Rmctl) -> None:
-    first_list_then_watch(api, "bundles", [a_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")])
+    first_list_then_watch(api, "bundles", [a_bundle("False", "NoFit", "0 of 1 job running, 1 waiting")])
     result = rmctl("wait", "bundle/hello", "--timeout", "10ms")
     assert (result.code, result.err.splitlines()[-2]) == (
         7,
-        "rmctl: error: bundle/hello has not reached Ready after 10ms: NoFit, 0 of 1 job runs, 1 waits",
+        "rmctl: error: bundle/hello has not reached Ready after 10ms: NoFit, 0 of 1 job running, 1 waiting",
     )
 
 
 def test_wait_succeeds_with_a_warning_if_the_resource_is_ready_but_degraded(api: FakeApi, rmctl: Rmctl) -> None:
-    degraded = a_condition("ResilienceDegraded", "True", "SameAz", "both copies are in zone-a")
+    degraded = a_condition("ResilienceDegraded", "True", "SameAz", "both replicas share zone zone-a")
     api.lists("bundles", a_bundle("True", "AllRunning", conditions=(degraded,)))
     result = rmctl("wait", "bundle/hello")
-    assert (result.code, result.err.splitlines()[-1]) == (0, "rmctl: warning: bundle/hello: both copies are in zone-a")
+    assert (result.code, result.err.splitlines()[-1]) == (
+        0,
+        "rmctl: warning: bundle/hello: both replicas share zone zone-a",
+    )
 
 
 def test_wait_supports_conditions_jsonpath_and_deletion(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 7))
-    words = ("wait", "job/hello/primary/web")
-    assert rmctl(*words, "--for=condition=Ready=True").code == 0
+    args = ("wait", "job/hello/primary/web")
+    assert rmctl(*args, "--for=condition=Ready=True").code == 0
     assert (
-        rmctl(*words, "--for=jsonpath={.status.phase}=running").out == "job/hello/primary/web {.status.phase}=running\n"
+        rmctl(*args, "--for=jsonpath={.status.phase}=running").out == "job/hello/primary/web {.status.phase}=running\n"
     )
     assert rmctl("wait", "job/gone/primary/web", "--for=delete").out == "job/gone/primary/web deleted\n"
     gone = rmctl("wait", "job/gone/primary/web")
     assert (gone.code, gone.err) == (
         3,
         (
-            'rmctl: error: (NotFound) job "gone/primary/web": not found in project default\n'
+            'rmctl: error: (NotFound) job "gone/primary/web" not found in project default\n'
             "hint: rmctl wait job/gone/primary/web --for=create\n"
         ),
     )
@@ -449,10 +452,13 @@ def test_wait_relists_when_its_watch_expires(api: FakeApi, rmctl: Rmctl) -> None
 def test_apply_waits_for_what_it_applied(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome())
     first_list_then_watch(
-        api, "bundles", [a_bundle("False", "Starting", "0 of 1 job runs")], ("MODIFIED", a_bundle("True", "AllRunning"))
+        api,
+        "bundles",
+        [a_bundle("False", "Starting", "0 of 1 job running")],
+        ("MODIFIED", a_bundle("True", "AllRunning")),
     )
     result = rmctl("apply", "-f", hello, "--wait")
-    progress = "bundle/hello  Starting: 0 of 1 job runs\nbundle/hello  AllRunning\n"
+    progress = "bundle/hello  Starting: 0 of 1 job running\nbundle/hello  AllRunning\n"
     assert result == CliResult(0, "bundle/hello created\n", progress)
 
 
@@ -461,12 +467,17 @@ def test_apply_waits_for_what_it_applied(api: FakeApi, rmctl: Rmctl, hello: str)
 
 def test_delete_waits_until_the_resource_is_gone(api: FakeApi, rmctl: Rmctl) -> None:
     deleting = a_bundle(
-        "False", "Deleting", "is being deleted: 1 job stops", metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"}
+        "False",
+        "Deleting",
+        "is being deleted: 1 job left to stop",
+        metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"},
     )
     api.on("DELETE bundles/hello", Response(deleting))
     first_list_then_watch(api, "bundles", [deleting], ("DELETED", deleting))
     result = rmctl("delete", "bundle", "hello")
-    assert result == CliResult(0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job stops\n")
+    assert result == CliResult(
+        0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job left to stop\n"
+    )
 
 
 def test_delete_returns_immediately_with_wait_false(api: FakeApi, rmctl: Rmctl) -> None:
@@ -476,30 +487,28 @@ def test_delete_returns_immediately_with_wait_false(api: FakeApi, rmctl: Rmctl) 
 
 @pytest.mark.req("B91")
 def test_delete_continues_past_a_missing_resource_and_exits_with_3(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("DELETE pools/a", status(404, "NotFound", 'pool "a": not found'))
+    api.on("DELETE pools/a", status(404, "NotFound", 'pool "a" not found'))
     api.on("DELETE pools/b", Response({}))
     api.lists("pools")
     assert rmctl("delete", "pool", "a", "b") == CliResult(
-        3, "pool/b deleted\n", 'rmctl: error: (NotFound) pool "a": not found\n'
+        3, "pool/b deleted\n", 'rmctl: error: (NotFound) pool "a" not found\n'
     )
     assert rmctl("delete", "pool", "a", "--ignore-not-found").code == 0
 
 
 @pytest.mark.req("B91")
 def test_a_uid_is_a_precondition(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on(
-        "DELETE pools/a", status(409, "Conflict", 'pool "a": has been deleted and created again (have uid x, now y)')
-    )
+    api.on("DELETE pools/a", status(409, "Conflict", 'pool "a": has been deleted and recreated (have uid x, now y)'))
     result = rmctl("delete", "pool/a", "--uid", "x")
     assert (result.code, api.requests[0].body["preconditions"]) == (3, {"uid": "x"})
 
 
 @pytest.mark.req("B36")
 @pytest.mark.parametrize(
-    "words", [("delete", "job", "--all"), ("delete", "pools"), ("delete",), ("delete", "job", "-h")]
+    "args", [("delete", "job", "--all"), ("delete", "pools"), ("delete",), ("delete", "job", "-h")]
 )
-def test_delete_without_a_name_deletes_nothing(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
-    result = rmctl(*words)
+def test_delete_without_a_name_deletes_nothing(api: FakeApi, rmctl: Rmctl, args: tuple[str, ...]) -> None:
+    result = rmctl(*args)
     assert result.code == 2 or "usage" in result.out.lower()
     assert [request for request in api.requests if request.method == "DELETE"] == []
 
@@ -571,21 +580,24 @@ def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl)
 @pytest.mark.parametrize(
     ("abortable", "end"),
     [
-        (None, "is ended by the drain of node-a, and not started elsewhere"),
-        (("True", "BeforePointOfNoReturn"), "is ended by the drain of node-a, and not started elsewhere"),
+        (None, "will be terminated by the drain of node-a and will not be restarted elsewhere"),
+        (
+            ("True", "BeforePointOfNoReturn"),
+            "will be terminated by the drain of node-a and will not be restarted elsewhere",
+        ),
         (
             ("False", "PastPointOfNoReturn"),
-            "moves to node-b, and runs there until its process exits; --now stops it",
+            "is moving to node-b and will run there until its process exits; --now stops it",
         ),
     ],
-    ids=["no move", "its move is aborted", "its move goes on"],
+    ids=["no move", "its move is aborted", "its move continues"],
 )
 def test_stop_explains_what_happens_to_a_job_on_a_draining_node(
     api: FakeApi, rmctl: Rmctl, abortable: tuple[str, str] | None, end: str
 ) -> None:
     moving = {} if abortable is None else {"migration": "3f9c1e2a"}
     api.on("PATCH jobs/a.primary.x", Response(a_running_job("a/primary/x", "node-a", 7, **moving)))
-    unschedulable = {"type": "Schedulable", "status": "False", "reason": "Draining", "message": "takes no new jobs"}
+    unschedulable = {"type": "Schedulable", "status": "False", "reason": "Draining", "message": "is cordoned"}
     node = a_node("node-a", 1, 1)
     node["status"]["conditions"].append(unschedulable)
     api.on("GET nodes/node-a", Response(node))
@@ -600,7 +612,7 @@ def test_a_command_group_without_a_verb_lists_its_verbs(rmctl: Rmctl) -> None:
     result = rmctl("repair")
     assert (result.code, result.err) == (
         2,
-        "rmctl: error: repair: a verb is required: queue\nhint: rmctl repair --help\n",
+        "rmctl: error: repair: a subcommand is required: queue\nhint: rmctl repair --help\n",
     )
 
 
@@ -616,7 +628,7 @@ def test_restarting_a_stopped_bundle_reports_that_it_was_not_started(api: FakeAp
     dormant = a_bundle("True", "Dormant", generation=2)
     api.on("PATCH bundles/hello", Response(dormant))
     api.lists("bundles", dormant)
-    assert rmctl("restart", "bundle/hello").out == "bundle/hello is stopped, and was not started\n"
+    assert rmctl("restart", "bundle/hello").out == "bundle/hello is stopped and was not started\n"
     assert list(patched(api, "bundles/hello")) == ["restartedAt"]
     assert rmctl("restart", "pool/local").code == 2
 
@@ -651,7 +663,7 @@ def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmct
     for verb in ("token", "join"):
         result = rmctl("node", verb, "mybox")
         assert (result.code, "t0k" in result.out) == (0, True)
-        assert result.err.startswith("rmctl: warning: node/mybox exists: ")
+        assert result.err.startswith("rmctl: warning: node/mybox already exists: ")
 
 
 @pytest.mark.parametrize(
@@ -701,7 +713,7 @@ def test_an_empty_problem_list_has_its_own_message(api: FakeApi, rmctl: Rmctl) -
 
 def test_a_future_reservation_is_not_a_problem(api: FakeApi, rmctl: Rmctl) -> None:
     booked = an_object("reservation", "night", ("False", "NotYet", "is booked on node-a"))
-    unschedulable = an_object("reservation", "day", ("False", "NoFit", "waits for a place"))
+    unschedulable = an_object("reservation", "day", ("False", "NoFit", "is waiting for capacity"))
     api.lists("reservations", booked, unschedulable)
     result = rmctl("get", "reservations", "--problems", "-o", "name")
     assert result.out == "reservation/day\n"
@@ -736,10 +748,10 @@ def test_start_and_stop_expand_a_bundle_to_its_jobs(api: FakeApi, rmctl: Rmctl) 
 def test_starting_a_bundle_without_startable_jobs_fails(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_job("hello/primary/tidy", ("True", "Dormant"), spec={"startMode": "manual"}))
     result = rmctl("start", "hello")
-    line = "rmctl: error: the jobs of bundle/hello have startMode manual; name one, such as hello/tidy"
+    line = "rmctl: error: the jobs of bundle/hello have startMode manual; specify a job by name, such as hello/tidy"
     assert (result.code, result.err.splitlines()[0]) == (2, line)
     api.lists("jobs")
-    api.on("GET bundles/gone", status(404, "NotFound", 'bundle "gone": not found in project default'))
+    api.on("GET bundles/gone", status(404, "NotFound", 'bundle "gone" not found in project default'))
     assert rmctl("start", "gone").code == 3
 
 
@@ -816,8 +828,8 @@ def test_logs_resolves_a_bundle_to_its_only_job(api: FakeApi, rmctl: Rmctl) -> N
 
 def test_logs_for_a_missing_bundle_suggests_a_job_with_that_name(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 1))
-    api.on("GET bundles/web", status(404, "NotFound", 'bundle "web": not found in project default'))
-    error = 'rmctl: error: (NotFound) bundle "web": not found in project default\nhint: rmctl logs hello/web\n'
+    api.on("GET bundles/web", status(404, "NotFound", 'bundle "web" not found in project default'))
+    error = 'rmctl: error: (NotFound) bundle "web" not found in project default\nhint: rmctl logs hello/web\n'
     assert rmctl("logs", "web") == CliResult(3, "", error)
 
 

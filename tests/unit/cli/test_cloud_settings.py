@@ -54,16 +54,16 @@ def test_a_missing_profile_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "told"),
+    ("settings", "message"),
     [
-        ({}, "settings.agents: required for machines from clouds: an address that their agents can reach, HOST:PORT"),
+        ({}, "settings.agents: required for cloud instances; set it to a HOST:PORT that their agents can reach"),
         (
             {"agents": ["0.0.0.0:7443"]},
-            'settings.agentAddress: new machines cannot connect to "0.0.0.0:7443": name the host of this server',
+            'settings.agentAddress: new instances cannot connect to "0.0.0.0:7443"; use the host name of this server',
         ),
         (
             {"agents": ["127.0.0.1:7443"], "agentAddress": "tls://a.invalid:1"},
-            'settings.agentAddress: "tls://a.invalid:1" asks for TLS, which none of the addresses in agents has',
+            'settings.agentAddress: "tls://a.invalid:1" requires TLS, but no address in agents uses TLS',
         ),
         ({"agents": ["0.0.0.0:7443"], "agentAddress": "tls://manager.invalid:7443"}, None),
         ({"agents": ["manager.invalid:7443"]}, None),
@@ -71,15 +71,15 @@ def test_a_missing_profile_is_reported(tmp_path: Path) -> None:
     ],
 )
 def test_an_agent_address_that_new_instances_cannot_reach_is_rejected(
-    settings: dict[str, Any], told: str | None
+    settings: dict[str, Any], message: str | None
 ) -> None:
     parsed = parse(ServerSettings, {"data": "data", **settings}, path="settings")
-    with nullcontext() if told is None else pytest.raises(Invalid, match=f"^{re.escape(told)}$"):
+    with nullcontext() if message is None else pytest.raises(Invalid, match=f"^{re.escape(message)}$"):
         check_agent_address(parsed)
 
 
 def test_an_instance_role_and_a_profile_are_mutually_exclusive() -> None:
-    message = "metadata stands for the role of this machine: remove it, or profile and credentials"
+    message = "metadata uses the instance role, and cannot be combined with profile or credentials"
     assert connected(aws={"profile": "rmctl", "metadata": "http://127.0.0.1:1"}) == [f"settings.aws: {message}"]
     (message,) = connected(aws={"metadata": "no address"})
     assert message == "settings.aws: Invalid endpoint EC2 Instance Metadata endpoint: no address"
@@ -89,7 +89,7 @@ def test_errors_do_not_quote_an_invalid_config_file(tmp_path: Path) -> None:
     config = tmp_path / "config"
     config.write_text("the-key-itself\n")
     assert connected(oci={"compartment": "c", "config": str(config)}) == [
-        f"settings.oci: {config} is not a configuration of OCI"
+        f"settings.oci: {config} is not a valid OCI configuration file"
     ]
     config.write_text("[DEFAULT]\nuser = the-key-itself\n")
     (message,) = connected(oci={"compartment": "c", "config": str(config)})

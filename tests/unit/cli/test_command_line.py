@@ -37,7 +37,7 @@ def test_the_clients_built_in_kinds_match_the_registry() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "expected"),
+    ("args", "expected"),
     [
         ("get jobs -o json -p news", (Flags(project="news", output="json"), "get", ["jobs"])),
         ("-n news get jobs -ojson", (Flags(project="news", output="json"), "get", ["jobs"])),
@@ -60,16 +60,16 @@ def test_the_clients_built_in_kinds_match_the_registry() -> None:
         ("--help", (Flags(), None, ["--help"])),
     ],
 )
-def test_global_flags_are_accepted_in_any_position(words: str, expected: tuple[Flags, str | None, list[str]]) -> None:
-    assert split(words.split()) == expected
+def test_global_flags_are_accepted_in_any_position(args: str, expected: tuple[Flags, str | None, list[str]]) -> None:
+    assert split(args.split()) == expected
 
 
 def test_a_missing_flag_value_is_reported() -> None:
-    assert usage_error(lambda: split(["get", "jobs", "-o"])) == "-o needs a value"
+    assert usage_error(lambda: split(["get", "jobs", "-o"])) == "-o requires a value"
 
 
 @pytest.mark.parametrize(
-    ("words", "shown"),
+    ("args", "shown"),
     [
         ("jobs", "jobs"),
         ("po,node", "pools nodes"),
@@ -81,23 +81,26 @@ def test_a_missing_flag_value_is_reported() -> None:
         ("Bundle ch-1", "bundle/ch-1"),
     ],
 )
-def test_kind_name_and_kind_slash_name_are_the_same(words: str, shown: str) -> None:
-    assert " ".join(map(str, targets(words.split(), find))) == shown
+def test_kind_name_and_kind_slash_name_are_the_same(args: str, shown: str) -> None:
+    assert " ".join(map(str, targets(args.split(), find))) == shown
 
 
 @pytest.mark.req("B30", "B33", "B34", "B35", "B36", "B29", "B32")
 @pytest.mark.parametrize(
     ("name", "problem"),
     [
-        ("../../etc/passwd", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("a%2fb", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        (".", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("..", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("x' OR 1=1 --", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("ａｂｃ", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("a\0b", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("-h", "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"),
-        ("a" * 64, "at most 63 characters"),
+        (
+            "../../etc/passwd",
+            "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit",
+        ),
+        ("a%2fb", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        (".", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        ("..", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        ("x' OR 1=1 --", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        ("ａｂｃ", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        ("a\0b", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        ("-h", "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"),
+        ("a" * 64, "must be at most 63 characters"),
     ],
 )
 def test_an_invalid_name_is_rejected_before_it_reaches_a_url(name: str, problem: str) -> None:
@@ -106,12 +109,12 @@ def test_an_invalid_name_is_rejected_before_it_reaches_a_url(name: str, problem:
 
 @pytest.mark.parametrize("name", ["ch-1/standby/encode", "ch-1", "ch-1.encode", "a/b/c/d", "A/b"])
 def test_a_job_name_requires_a_bundle_and_a_valid_role(name: str) -> None:
-    expected = f'job name "{name}": expected BUNDLE/JOB or BUNDLE/ROLE/JOB, with the role primary or backup'
+    expected = f'job name "{name}": expected BUNDLE/JOB or BUNDLE/ROLE/JOB, where ROLE is primary or backup'
     assert usage_error(lambda: targets(["job", name], find)) == expected
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["ch-1/encode"],
         ["ch-1/primary/encode"],
@@ -121,9 +124,9 @@ def test_a_job_name_requires_a_bundle_and_a_valid_role(name: str) -> None:
         ["jobs", "ch-1.primary.encode"],
     ],
 )
-def test_a_job_reference_may_omit_the_kind_and_the_primary_role(words: list[str]) -> None:
-    assert [str(target) for target in targets(words, find)] == ["job/ch-1/primary/encode"]
-    assert [str(target) for target in jobs(words)] == ["job/ch-1/primary/encode"]
+def test_a_job_reference_may_omit_the_kind_and_the_primary_role(args: list[str]) -> None:
+    assert [str(target) for target in targets(args, find)] == ["job/ch-1/primary/encode"]
+    assert [str(target) for target in jobs(args)] == ["job/ch-1/primary/encode"]
 
 
 def test_a_misspelled_kind_is_not_treated_as_a_bundle_name() -> None:
@@ -136,7 +139,7 @@ def test_a_misspelled_kind_is_not_treated_as_a_bundle_name() -> None:
 def test_a_missing_or_ambiguous_name_is_reported() -> None:
     assert usage_error(lambda: named_targets(["jobs"], find)) == "job: a name is required, as KIND NAME or KIND/NAME"
     assert usage_error(lambda: named_targets(["job", "job/a/primary/b"], find)).endswith(
-        "write KIND NAME or KIND/NAME, not both"
+        "use either KIND NAME or KIND/NAME, not both"
     )
 
 
@@ -187,7 +190,7 @@ def test_an_invalid_address_is_a_usage_error(text: str) -> None:
 
 @pytest.mark.req("B87")
 def test_a_socket_path_is_limited_to_107_bytes() -> None:
-    assert usage_error(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes, limit 107"
+    assert usage_error(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes, limit is 107"
 
 
 @pytest.mark.parametrize(
@@ -200,7 +203,9 @@ def test_durations_have_units(text: str, length: float) -> None:
 @pytest.mark.req("B86")
 @pytest.mark.parametrize("text", ["-1", "0", "0s", "abc", "1e9", "5", "", "10 m", "400d", "1h30"])
 def test_an_invalid_duration_is_a_usage_error(text: str) -> None:
-    assert usage_error(lambda: parse_duration(text, "--ttl")).startswith(f'--ttl "{text}": write it as 90s')
+    assert usage_error(lambda: parse_duration(text, "--ttl")).startswith(
+        f'--ttl "{text}": expected a positive duration'
+    )
 
 
 def test_ages_and_durations_are_formatted_compactly() -> None:

@@ -47,7 +47,7 @@ def test_config_token_requires_a_role(rmctl: Rmctl) -> None:
 
 
 def test_a_forbidden_request_exits_with_3(api: FakeApi, rmctl: Rmctl) -> None:
-    text = 'operator "ben" may not issue tokens: this requires the role admin'
+    text = 'operator "ben" may not issue tokens: this requires the admin role'
     api.on(f"POST {USERS}", status(403, "Forbidden", text))
     result = rmctl("config", "token", "ana", "--role", "admin")
     assert (result.code, result.err) == (3, f"rmctl: error: (Forbidden) {text}\n")
@@ -111,9 +111,9 @@ def test_kubeconfig_names_are_strings_in_yaml_1_1(api: FakeApi, rmctl: Rmctl, na
 def test_reissuing_a_kubeconfig_warns_that_the_old_token_is_revoked(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET server", Response({"listeners": ["http://127.0.0.1:7077"]}))
     api.on(f"POST {USERS}", issued(replaced=False))
-    assert "stopped working" not in rmctl("config", "kubeconfig").err
+    assert "has been revoked" not in rmctl("config", "kubeconfig").err
     api.on(f"POST {USERS}", issued(replaced=True))
-    assert "The previous token of kubectl has stopped working" in rmctl("config", "kubeconfig").err
+    assert "The previous token for kubectl has been revoked" in rmctl("config", "kubeconfig").err
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_contexts_can_be_added_selected_listed_and_removed(rmctl: Rmctl, tmp_pat
 def test_an_empty_token_file_is_rejected(rmctl: Rmctl, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("\n")
     result = rmctl("config", "add", "x", "--address", "h:1", "--token-file", str(tmp_path / "token"))
-    assert (result.code, result.err) == (2, f"rmctl: error: --token-file {tmp_path / 'token'}: is empty\n")
+    assert (result.code, result.err) == (2, f"rmctl: error: --token-file {tmp_path / 'token'}: the file is empty\n")
     assert not Path(os.environ["RMCTL_CONFIG"]).exists()
 
 

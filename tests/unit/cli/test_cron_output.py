@@ -62,7 +62,7 @@ def test_get_and_describe_output_for_cron_jobs(
     api.on("GET events", Response({"items": []}))
     calls = ["get jobs", "describe job/shop/primary/dump", "describe job/shop/primary/report"]
     with freeze_time(datetime.fromtimestamp(NOW, UTC)):
-        shown = [f"$ rmctl {words}\n{rmctl(*words.split()).out}" for words in calls]
+        shown = [f"$ rmctl {args}\n{rmctl(*args.split()).out}" for args in calls]
     golden("cli/jobs-by-the-clock.txt", "\n".join(shown))
 
 
@@ -70,4 +70,4 @@ def test_restart_triggers_a_run_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jo
     for job in jobs:
         api.on(f"PATCH jobs/{job['metadata']['name']}", Response(job))
     result = rmctl("restart", "job/shop/primary/dump", "job/shop/primary/tidy")
-    assert result.out == "job/shop/primary/dump runs now\njob/shop/primary/tidy is stopped, and was not started\n"
+    assert result.out == "job/shop/primary/dump triggered\njob/shop/primary/tidy is stopped and was not started\n"

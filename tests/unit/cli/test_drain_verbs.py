@@ -9,14 +9,14 @@ from tests.support.fake_api import FakeApi, Response
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("args", "error"),
     [
-        (("drain",), "name nodes, or select them with -l SELECTOR"),
-        (("drain", "a", "-l", "rack=3"), "name nodes, or select them with -l SELECTOR, but not both"),
+        (("drain",), "specify node names or -l SELECTOR"),
+        (("drain", "a", "-l", "rack=3"), "specify either node names or -l SELECTOR, not both"),
         (("drain", "a", "--force"), "--force requires --reason, which is recorded in the audit log"),
         (
             ("drain", "a", "--timeout", "0s"),
-            '--timeout "0s": write it as 90s, 10m or 1h30m, above zero and at most 366d',
+            '--timeout "0s": expected a positive duration of at most 366d, such as 90s, 10m or 1h30m',
         ),
         (
             ("drain", "a", "--strategy", "fast"),
@@ -27,11 +27,11 @@ from tests.support.fake_api import FakeApi, Response
             '--strategy "x=overlap": expected BUNDLE/ROLE/JOB or BUNDLE/JOB before the equals sign',
         ),
         (("evict", "a"), "missing option '--reason'"),
-        (("evict", "a", "--reason", " "), "--reason requires a text, which is recorded in the audit log"),
+        (("evict", "a", "--reason", " "), "--reason must not be empty; it is recorded in the audit log"),
     ],
 )
-def test_a_bad_command_line_sends_nothing(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], error: str) -> None:
-    result = rmctl(*words)
+def test_a_bad_command_line_sends_nothing(api: FakeApi, rmctl: Rmctl, args: tuple[str, ...], error: str) -> None:
+    result = rmctl(*args)
     assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
     assert api.requests == []
 
@@ -68,8 +68,8 @@ def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) ->
     assert (result.code, result.err.splitlines()) == (
         2,
         [
-            "ends ch/primary/db on a",
-            "rmctl: error: evict ends jobs: without a terminal it requires --yes",
+            "will terminate ch/primary/db on a",
+            "rmctl: error: evict terminates jobs; pass --yes to confirm when not running in a terminal",
         ],
     )
     assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All"}]

@@ -30,16 +30,16 @@ def load_files(directory: Path, source: str) -> Document:
 
 
 @pytest.mark.parametrize(
-    ("source", "given"),
+    ("source", "expected"),
     [
         ("{from: ./site.conf}", "é ${x}\n"),
         ("{from: site.conf, fill: true}", {"text": "é ${x}\n", "fill": True}),
         ("{text: a}", {"text": "a"}),
     ],
 )
-def test_from_is_replaced_with_the_file_contents(tmp_path: Path, source: str, given: object) -> None:
+def test_from_is_replaced_with_the_file_contents(tmp_path: Path, source: str, expected: object) -> None:
     (tmp_path / "site.conf").write_text("é ${x}\n", encoding="utf-8")
-    assert load_files(tmp_path, source) == {"conf/site.conf": given}
+    assert load_files(tmp_path, source) == {"conf/site.conf": expected}
 
 
 def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
@@ -55,13 +55,13 @@ def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
     [
         ("{from: none}", '.from: "none": no such file'),
         ("{from: .}", '.from: ".": cannot be read: is a directory'),
-        ("{from: 5}", ".from: expected the path of a file"),
-        ("{from: ../x}", '.from: "../x" is outside of the directory of the manifest'),
-        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside of the directory of the manifest'),
-        ("{from: link}", '.from: "link" is outside of the directory of the manifest'),
-        ("{from: binary}", '.from: "binary" is not text: it contains a null character'),
-        ("{from: latin}", '.from: "latin" is not text: it is not UTF-8 at byte 1'),
-        ("{from: large}", '.from: "large": 257 KiB, at most 64 KiB in a bundle (256 KiB in a template)'),
+        ("{from: 5}", ".from: expected a file path"),
+        ("{from: ../x}", '.from: "../x" is outside the manifest directory'),
+        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside the manifest directory'),
+        ("{from: link}", '.from: "link" is outside the manifest directory'),
+        ("{from: binary}", '.from: "binary" is not a text file: it contains a NUL byte'),
+        ("{from: latin}", '.from: "latin" is not a text file: invalid UTF-8 at byte 1'),
+        ("{from: large}", '.from: "large" is 257 KiB; the limit is 64 KiB in a bundle (256 KiB in a template)'),
         ("{from: latin, text: a}", ": has both text and from; remove one of them"),
     ],
 )

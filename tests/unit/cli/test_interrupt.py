@@ -15,7 +15,7 @@ NOTICE = an_object("interruption", "node-a", ("False", "Draining", "1 job left o
 
 
 @pytest.mark.parametrize(
-    ("words", "fields"),
+    ("args", "fields"),
     [
         ((), {}),
         (("--deadline", "2m"), {"deadlineSeconds": 120}),
@@ -24,11 +24,11 @@ NOTICE = an_object("interruption", "node-a", ("False", "Draining", "1 job left o
     ],
 )
 def test_the_options_are_sent_to_the_server(
-    api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], fields: dict[str, object]
+    api: FakeApi, rmctl: Rmctl, args: tuple[str, ...], fields: dict[str, object]
 ) -> None:
     api.on(f"POST {PATH}", Response({"items": [{"node": "node-a", "outcome": "created", "interruption": NOTICE}]}))
     next_step = "Next: rmctl get interruption/node-a -w, or rmctl uncordon node-a to withdraw it\n"
-    assert rmctl("interrupt", "node/node-a", *words) == CliResult(0, "node/node-a interrupted\n", next_step)
+    assert rmctl("interrupt", "node/node-a", *args) == CliResult(0, "node/node-a interrupted\n", next_step)
     (sent,) = api.sent("POST", PATH)
     assert sent.body == {"nodes": ["node-a"], "kind": "spot-interruption", **fields}
 
@@ -36,12 +36,12 @@ def test_the_options_are_sent_to_the_server(
 def test_an_existing_interruption_is_reported_and_can_be_printed_as_json(api: FakeApi, rmctl: Rmctl) -> None:
     item = {"node": "node-a", "outcome": "unchanged", "interruption": NOTICE}
     api.on(f"POST {PATH}", Response({"items": [item]}))
-    assert rmctl("interrupt", "node-a").out == "node/node-a is interrupted already\n"
+    assert rmctl("interrupt", "node-a").out == "node/node-a already interrupted\n"
     assert json.loads(rmctl("interrupt", "node-a", "-o", "json").out) == NOTICE
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("args", "error"),
     [
         (("--kind", "spot"), '--kind "spot": must be spot-interruption or rebalance'),
         (
@@ -55,8 +55,8 @@ def test_an_existing_interruption_is_reported_and_can_be_printed_as_json(api: Fa
     ],
 )
 def test_invalid_input_is_rejected_with_the_option_name(
-    api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], error: str
+    api: FakeApi, rmctl: Rmctl, args: tuple[str, ...], error: str
 ) -> None:
-    result = rmctl("interrupt", "node-a", *words)
+    result = rmctl("interrupt", "node-a", *args)
     assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
     assert api.sent("POST", PATH) == []

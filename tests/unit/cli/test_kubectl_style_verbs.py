@@ -49,7 +49,9 @@ def test_changing_an_existing_label_requires_overwrite(api: FakeApi, rmctl: Rmct
     api.on("PATCH nodes/node-a", Response(stored_node()))
     rejected = rmctl("label", "node", "node-a", "disk=ssd")
     assert rejected == CliResult(
-        3, "", 'rmctl: error: (Conflict) node/node-a: label disk is already "hdd"\nhint: --overwrite replaces it\n'
+        3,
+        "",
+        'rmctl: error: (Conflict) node/node-a: label disk is already "hdd"\nhint: use --overwrite to replace it\n',
     )
     assert rmctl("label", "node", "node-a", "disk=ssd", "--overwrite").code == 0
     (sent,) = api.sent("PATCH", "nodes/node-a")
@@ -65,17 +67,17 @@ def test_annotate_applies_to_every_resource_that_matches_a_selector(api: FakeApi
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
-        (("node/a",), "no labels given: KEY=VALUE sets one, KEY- removes one"),
+        (("node/a",), "no labels specified: use KEY=VALUE to set one, or KEY- to remove one"),
         (("nodes", "a=b"), "node: a name or a selector (-l) is required"),
         (("node/a", "-l", "x", "a=b"), "a selector and a name cannot be combined"),
         (("node/a", "=b"), '"=b": expected KEY=VALUE or KEY-'),
-        (("node/a", "a=b", "a-"), '"a" is given twice'),
+        (("node/a", "a=b", "a-"), '"a" is specified more than once'),
     ],
 )
-def test_invalid_label_arguments_are_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
-    result = rmctl("label", *words)
+def test_invalid_label_arguments_are_rejected(rmctl: Rmctl, args: tuple[str, ...], line: str) -> None:
+    result = rmctl("label", *args)
     assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
 
@@ -101,16 +103,16 @@ def test_a_patch_is_sent_unchanged(api: FakeApi, rmctl: Rmctl, type_: str, text:
     assert (sent.body, sent.content_type) == (body, media)
 
 
-@pytest.mark.parametrize("words", [("label", "x-"), ("annotate", "x-"), ("patch", "--patch", "{}")])
-def test_a_no_op_write_prints_unchanged(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("args", [("label", "x-"), ("annotate", "x-"), ("patch", "--patch", "{}")])
+def test_a_no_op_write_prints_unchanged(api: FakeApi, rmctl: Rmctl, args: tuple[str, ...]) -> None:
     hello = an_object("bundle", "hello", ("True", "AllRunning"))
     api.on("GET bundles/hello", Response(hello))
     api.on("PATCH bundles/hello", Response(hello, headers={"Rmctl-Outcome": "unchanged"}))
-    assert rmctl(words[0], "bundle/hello", *words[1:]) == CliResult(0, "bundle/hello unchanged\n", "")
+    assert rmctl(args[0], "bundle/hello", *args[1:]) == CliResult(0, "bundle/hello unchanged\n", "")
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
         (("--patch", '{"a": 1, "a": 2}'), '--patch:1:10: a: duplicate key "a"'),
         (("--patch", "[]"), "a merge patch must be an object"),
@@ -120,8 +122,8 @@ def test_a_no_op_write_prints_unchanged(api: FakeApi, rmctl: Rmctl, words: tuple
         (("--patch-file", "/nosuch"), "/nosuch: no such file"),
     ],
 )
-def test_an_invalid_patch_is_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
-    result = rmctl("patch", "bundle/hello", *words)
+def test_an_invalid_patch_is_rejected(rmctl: Rmctl, args: tuple[str, ...], line: str) -> None:
+    result = rmctl("patch", "bundle/hello", *args)
     assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
 
@@ -181,7 +183,7 @@ def test_saving_the_same_invalid_file_twice_aborts_the_edit_and_keeps_the_file(
     api.on("GET bundles/hello", Response(a_spec()))
     result = rmctl("edit", "bundle/hello")
     assert (result.code, result.out, api.sent("PATCH", "bundles/hello")) == (2, "", [])
-    saved = Path(result.err.splitlines()[0].removeprefix("Your changes are kept in "))
+    saved = Path(result.err.splitlines()[0].removeprefix("Your changes have been saved to "))
     assert "priority: [" in saved.read_text(encoding="utf-8")
     saved.unlink()
 
@@ -193,7 +195,7 @@ def test_a_scripted_editor_is_not_reopened_after_two_failures(
     api.on("GET bundles/hello", Response(a_spec()))
     result = rmctl("edit", "bundle/hello")
     assert (result.code, api.sent("PATCH", "bundles/hello")) == (2, [])
-    saved = Path(result.err.splitlines()[0].removeprefix("Your changes are kept in "))
+    saved = Path(result.err.splitlines()[0].removeprefix("Your changes have been saved to "))
     assert saved.read_text(encoding="utf-8").count("nonsense: [\n") == 2
     saved.unlink()
 
@@ -319,8 +321,8 @@ def test_a_later_row_widens_the_columns_it_needs(capsys: pytest.CaptureFixture[s
 
 
 def test_explain_describes_a_kinds_fields(rmctl: Rmctl, golden: Golden, api: FakeApi) -> None:
-    words = ("bundle.spec.jobs", "bd.spec.jobs.readiness", "pool.spec.tiers[0].kind", "bundle.spec.jobs.env.LEVEL")
-    transcript = "\n".join(f"$ rmctl explain {word}\n{rmctl('explain', word).out}" for word in words)
+    paths = ("bundle.spec.jobs", "bd.spec.jobs.readiness", "pool.spec.tiers[0].kind", "bundle.spec.jobs.env.LEVEL")
+    transcript = "\n".join(f"$ rmctl explain {path}\n{rmctl('explain', path).out}" for path in paths)
     golden("cli/explain.txt", transcript)
     assert api.requests == []
 
@@ -409,7 +411,7 @@ def test_each_completion_script_calls_rmctl_complete(rmctl: Rmctl, shell: str) -
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "candidates"),
     [
         ("rmctl des", ["describe"]),
         ("rmctl get no", ["node-service/", "node-services", "node/", "nodes"]),
@@ -430,15 +432,15 @@ def test_each_completion_script_calls_rmctl_complete(rmctl: Rmctl, shell: str) -
     ],
 )
 def test_completion_offers_candidates_for_the_current_word(
-    api: FakeApi, rmctl: Rmctl, line: str, words: list[str]
+    api: FakeApi, rmctl: Rmctl, line: str, candidates: list[str]
 ) -> None:
     for plural, items in the_demo().items():
         api.lists(plural, *items)
     api.lists("/apis/rmctl/v1/bundles", *the_demo()["bundles"])
     result = rmctl("complete", "--", line)
     assert (result.code, result.err) == (0, "")
-    if words or line.endswith("-f "):
-        assert result.out.split() == words
+    if candidates or line.endswith("-f "):
+        assert result.out.split() == candidates
 
 
 @pytest.mark.parametrize("breaks", [" =:", " "])
@@ -492,8 +494,8 @@ def test_reconcile_and_repair_queue_enqueue_resources(api: FakeApi, rmctl: Rmctl
 def test_patch_accepts_the_kubectl_p_flag(api: FakeApi, rmctl: Rmctl) -> None:
     """`-p` normally selects the project, but a project name never starts with a brace."""
     api.on("PATCH bundles/hello", Response(a_spec()))
-    for words in (("-p", '{"spec": {"priority": 1}}'), ('-p{"spec": {"priority": 1}}',)):
-        assert rmctl("patch", "bundle/hello", *words).code == 0
+    for args in (("-p", '{"spec": {"priority": 1}}'), ('-p{"spec": {"priority": 1}}',)):
+        assert rmctl("patch", "bundle/hello", *args).code == 0
     assert [request.body for request in api.sent("PATCH", "bundles/hello")] == [{"spec": {"priority": 1}}] * 2
 
 
@@ -502,7 +504,7 @@ def test_resolving_an_effect_that_is_not_open_fails(api: FakeApi, rmctl: Rmctl) 
     result = rmctl("effects", "resolve", "start/1/1", "--absent", "--reason", "not there")
     assert (result.code, result.err.splitlines()[0]) == (
         3,
-        'rmctl: error: (NotFound) no open effect has the key "start/1/1"',
+        'rmctl: error: (NotFound) no unresolved effect has the key "start/1/1"',
     )
 
 
@@ -539,7 +541,7 @@ def test_an_effect_key_may_contain_a_colon(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("u1:k", "--adopt", "x"),
         ("u1:k", "--absent"),
@@ -548,10 +550,10 @@ def test_an_effect_key_may_contain_a_colon(api: FakeApi, rmctl: Rmctl) -> None:
     ],
 )
 def test_resolving_an_effect_requires_exactly_one_outcome_and_a_reason(
-    api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]
+    api: FakeApi, rmctl: Rmctl, args: tuple[str, ...]
 ) -> None:
     api.on("GET effects", Response({"items": [EFFECT]}))
-    result = rmctl("effects", "resolve", *words)
+    result = rmctl("effects", "resolve", *args)
     assert (result.code, api.sent("POST", "effects/resolve")) == (2, [])
 
 
@@ -599,4 +601,4 @@ def test_a_step_value_must_be_valid_json(rmctl: Rmctl, value: str) -> None:
 @pytest.mark.parametrize("word", ["٣", "job", "nodes"])
 def test_an_invalid_replay_target_is_not_an_internal_error(rmctl: Rmctl, word: str) -> None:
     result = rmctl("dev", "replay", word)
-    assert (result.code in (2, 3), "mistake in rmctl" in result.err) == (True, False), result.err
+    assert (result.code in (2, 3), "bug in rmctl" in result.err) == (True, False), result.err

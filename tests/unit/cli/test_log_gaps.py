@@ -9,8 +9,8 @@ LOG = "GET jobs/hello.primary.web/log"
 
 
 def missing(amount: str) -> str:
-    why = "as the node no longer has it; to keep more, set log.keepMiB of the job"
-    return f"rmctl: warning: {amount} of output is missing here, {why}\n"
+    why = "because the node discarded it; raise the job's log.keepMiB to retain more"
+    return f"rmctl: warning: {amount} of output is missing here {why}\n"
 
 
 def test_output_lost_to_rotation_is_reported_in_one_line(api: FakeApi, rmctl: Rmctl) -> None:
@@ -30,7 +30,7 @@ def test_follow_reports_gaps_and_prints_only_complete_lines(api: FakeApi, rmctl:
 
 def test_since_reports_that_earlier_attempts_are_omitted(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(LOG, Response("new\n", headers={"Rmctl-Log-Attempt": "3", "Rmctl-Log-Earlier": "true"}))
-    line = "this is attempt 3 only; with the attempts before it: --all\n"
+    line = "showing only attempt 3; use --all to include earlier attempts\n"
     assert rmctl("logs", "hello/web", "--since", "1d") == CliResult(0, "new\n", line)
 
 

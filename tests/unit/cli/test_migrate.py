@@ -14,7 +14,7 @@ from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Request, Response, status
 
 JOB, NAME = "hello/primary/web", "3f9c1e2a"
-NO_CAPACITY = "no place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
+NO_CAPACITY = "no target node: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
 
 
 @pytest.fixture
@@ -56,12 +56,12 @@ def test_phases_are_printed_to_stderr_and_the_outcome_to_stdout(fleet: FakeApi, 
         a_migration(NAME, JOB, *ORDER),
     )
     result = rmctl("migrate", "hello/web", "--to", "node/node-b", "--reason", "new disk", "--override-reservation")
-    assert (result.code, result.out) == (0, f"job/{JOB} runs on node-b, moved from node-a in 10s\n")
-    words = [line.split(maxsplit=2)[1:] for line in result.err.splitlines()]
-    assert words == [
-        ["pending", "pending"],
+    assert (result.code, result.out) == (0, f"job/{JOB} is running on node-b, moved from node-a in 10s\n")
+    rows = [line.split(maxsplit=2)[1:] for line in result.err.splitlines()]
+    assert rows == [
+        ["pending", "is waiting for its turn"],
         ["placing"],
-        ["preparing", "prepares the new instance on node-b"],
+        ["preparing", "is preparing the new instance on node-b"],
         ["stoppingSource"],
         ["startingTarget"],
         ["done"],
@@ -77,19 +77,23 @@ def test_a_migration_without_capacity_exits_with_6(fleet: FakeApi, rmctl: Rmctl)
     serve_states(fleet, a_migration(NAME, JOB, "pending"), timed_out)
     result = rmctl("migrate", JOB)
     assert result.code == 6
-    assert f"rmctl: error: job/{JOB} stays on node-a: {NO_CAPACITY}" in result.err.splitlines()
+    assert f"rmctl: error: job/{JOB} remains on node-a: {NO_CAPACITY}" in result.err.splitlines()
 
 
 @pytest.mark.parametrize(
     ("phases", "reason", "line"),
     [
-        (("pending", "placing", "aborted"), "aborted: wrong job", "stays on node-a: aborted: wrong job"),
+        (("pending", "placing", "aborted"), "aborted: wrong job", "remains on node-a: aborted: wrong job"),
         (
             ("pending", "placing", "preparing", "aborted"),
             "the new instance ended",
-            "stays on node-a: the new instance ended",
+            "remains on node-a: the new instance ended",
         ),
-        ((*ORDER[:-1], "lost"), "both instances ended", "is placed anew, since its move failed: both instances ended"),
+        (
+            (*ORDER[:-1], "lost"),
+            "both instances ended",
+            "is being rescheduled because its migration failed: both instances ended",
+        ),
     ],
 )
 def test_a_failed_migration_prints_the_reason_and_exits_with_8(
@@ -103,14 +107,14 @@ def test_a_failed_migration_prints_the_reason_and_exits_with_8(
 
 
 def test_a_validation_error_names_the_flag(fleet: FakeApi, rmctl: Rmctl) -> None:
-    causes = [{"field": "spec.targetNodeId", "message": 'no node "node-x"'}]
+    causes = [{"field": "spec.targetNodeId", "message": 'node "node-x" not found'}]
     fleet.on("POST migrations", status(422, "Invalid", "migration: …", causes=causes, hint="rmctl get nodes"))
     result = rmctl("migrate", JOB, "--to", "node-x")
-    assert (result.code, result.err) == (2, 'rmctl: error: --to: no node "node-x"\nhint: rmctl get nodes\n')
+    assert (result.code, result.err) == (2, 'rmctl: error: --to: node "node-x" not found\nhint: rmctl get nodes\n')
 
 
 def test_migrating_a_job_that_is_already_moving_exits_with_3(fleet: FakeApi, rmctl: Rmctl) -> None:
-    fleet.on("POST migrations", status(409, "Conflict", "is already moved by migration/b81d07c4"))
+    fleet.on("POST migrations", status(409, "Conflict", "is already being moved by migration/b81d07c4"))
     assert rmctl("migrate", JOB).code == 3
 
 
@@ -123,7 +127,7 @@ def test_ctrl_c_reports_that_the_migration_continues(
     monkeypatch.setattr(migrate, "watch", interrupted)
     result = rmctl("migrate", JOB)
     assert result.code == 130
-    assert "the move goes on" in result.err
+    assert "the migration continues" in result.err
     assert f"rmctl migration abort {generated_name(fleet)} --reason TEXT" in result.err
 
 
@@ -137,13 +141,13 @@ def test_migrate_returns_immediately_with_wait_false(fleet: FakeApi, rmctl: Rmct
     )
 
 
-@pytest.mark.parametrize("word", [NAME, f"migration/{NAME}", "hello/web", JOB])
-def test_abort_waits_for_the_outcome(fleet: FakeApi, rmctl: Rmctl, word: str) -> None:
+@pytest.mark.parametrize("target", [NAME, f"migration/{NAME}", "hello/web", JOB])
+def test_abort_waits_for_the_outcome(fleet: FakeApi, rmctl: Rmctl, target: str) -> None:
     fleet.lists("jobs", a_running_job(JOB, "node-a", 7, migration=NAME))
     serve_outcome(fleet, "pending", "placing", "aborted", reason="aborted: wrong job")
     fleet.on(f"PATCH migrations/{NAME}", Response(a_migration(NAME, JOB, "pending")))
-    result = rmctl("migration", "abort", word, "--reason", "wrong job")
-    assert result == CliResult(0, f"migration/{NAME} aborted: job/{JOB} stays on node-a\n", "")
+    result = rmctl("migration", "abort", target, "--reason", "wrong job")
+    assert result == CliResult(0, f"migration/{NAME} aborted: job/{JOB} remains on node-a\n", "")
     (sent,) = fleet.sent("PATCH", f"migrations/{NAME}")
     assert sent.body == {"spec": {"abort": {"reason": "wrong job"}}}
 
@@ -166,7 +170,7 @@ def test_abort_fails_for_a_job_that_is_not_moving(fleet: FakeApi, rmctl: Rmctl) 
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "candidates"),
     [
         ("rmctl migrate ", [JOB]),
         ("rmctl migration ", ["abort"]),
@@ -174,9 +178,11 @@ def test_abort_fails_for_a_job_that_is_not_moving(fleet: FakeApi, rmctl: Rmctl) 
         ("rmctl migrate --str", ["--strategy"]),
     ],
 )
-def test_the_shell_completes_jobs_and_migrations(fleet: FakeApi, rmctl: Rmctl, line: str, found: list[str]) -> None:
+def test_the_shell_completes_jobs_and_migrations(
+    fleet: FakeApi, rmctl: Rmctl, line: str, candidates: list[str]
+) -> None:
     fleet.lists("migrations", a_migration(NAME, JOB, "pending"))
-    assert rmctl("complete", "--", line).out.split() == found
+    assert rmctl("complete", "--", line).out.split() == candidates
 
 
 def test_the_move_verb_suggests_migrate(rmctl: Rmctl) -> None:

@@ -50,7 +50,7 @@ def test_get_and_describe_output_during_a_drain(fleet: FakeApi, rmctl: Rmctl, go
 
 def test_an_empty_migration_list_reports_how_many_have_finished(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.lists("migrations", a_migration("b81d07c4", "news/primary/web", *ORDER))
-    assert rmctl("get", "migrations").err == "no migrations in project default; --all shows 1 that is over\n"
+    assert rmctl("get", "migrations").err == "no migrations in project default; use --all to show 1 finished\n"
     assert "migration/b81d07c4" in rmctl("get", "migration/b81d07c4").out
 
 
@@ -61,13 +61,31 @@ ENDED = [
     ),
     a_migration("00000003", "a/primary/b", *ORDER[:-1], "lost", reason="both instances ended"),
     a_migration("00000004", "a/primary/b", *ORDER[:-1]),
-    a_moving_job("a/primary/b", "00000005", "pending", reason="waits for its turn"),
-    a_drain("node-a", ("True", "Done", "node-a has no jobs"), ("a/primary/b", "migrated", "runs on node-b")),
-    a_drain("node-a", ("False", "Partial", "1 job is left"), ("a/primary/b", "stuck", "x"), reason="1 job is left"),
-    a_drain("node-a", ("False", "Migrating", "moves jobs away"), ("a/primary/b", "migrating", "x"), endsAt=ago(1)),
+    a_moving_job("a/primary/b", "00000005", "pending", reason="is waiting for its turn"),
+    a_drain(
+        "node-a",
+        ("True", "Done", "node-a has no jobs and stays cordoned until you run `rmctl uncordon node-a`"),
+        ("a/primary/b", "migrated", "is running on node-b"),
+    ),
+    a_drain(
+        "node-a",
+        ("False", "Partial", "timed out with 0 of 1 job moved off node-a"),
+        ("a/primary/b", "stuck", "x"),
+        reason="1 job is left",
+    ),
+    a_drain(
+        "node-a",
+        ("False", "Migrating", "is moving jobs: 0 of 1 job moved off node-a"),
+        ("a/primary/b", "migrating", "x"),
+        endsAt=ago(1),
+    ),
     an_interruption("node-a", ("False", "Draining", "x"), deadline=None, kind="rebalance"),
     an_interruption("node-a", ("False", "Draining", "x"), deadline=ago(1)),
-    an_interruption("node-a", ("True", "Lapsed", "the machine was not taken away"), outcome="lapsed"),
+    an_interruption(
+        "node-a",
+        ("True", "Lapsed", "the machine was not reclaimed, so its node is schedulable again"),
+        outcome="lapsed",
+    ),
 ]
 
 

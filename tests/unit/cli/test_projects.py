@@ -93,19 +93,19 @@ def test_effects_and_the_queue_support_all_projects(api: FakeApi, rmctl: Rmctl) 
         assert api.requests[-1].query == {}
 
 
-@pytest.mark.parametrize("words", ["get job hello/web -A", "events -A --for job/hello/web", "get runs job/a/b -A"])
-def test_all_projects_cannot_be_combined_with_a_name(rmctl: Rmctl, words: str) -> None:
-    error = "rmctl: error: -A cannot be combined with a name\nhint: -n PROJECT names the project of a resource\n"
-    assert rmctl(*words.split()) == CliResult(2, "", error)
+@pytest.mark.parametrize("args", ["get job hello/web -A", "events -A --for job/hello/web", "get runs job/a/b -A"])
+def test_all_projects_cannot_be_combined_with_a_name(rmctl: Rmctl, args: str) -> None:
+    error = "rmctl: error: -A cannot be combined with a name\nhint: use -n PROJECT to select the project\n"
+    assert rmctl(*args.split()) == CliResult(2, "", error)
 
 
-@pytest.mark.parametrize("words", ["get jobs", "get jobs --problems", "top jobs", "events", "get jobs -A", "get nodes"])
-def test_terminal_output_counts_matches_in_other_projects(api: FakeApi, words: str) -> None:
+@pytest.mark.parametrize("args", ["get jobs", "get jobs --problems", "top jobs", "events", "get jobs -A", "get nodes"])
+def test_terminal_output_counts_matches_in_other_projects(api: FakeApi, args: str) -> None:
     """The other projects have one event and two jobs, and neither job has problems."""
     left_out = {"get jobs": "2 more", "top jobs": "2 more", "events": "1 more"}
-    *_, last, _blank, code = at_terminal(api, *words.split()).splitlines()
+    *_, last, _blank, code = at_terminal(api, *args.split()).splitlines()
     assert code.startswith("code 0")
-    assert (last == f"{left_out.get(words)} in other projects: -A") == (words in left_out)
+    assert (last == f"{left_out.get(args)} in other projects; use -A to list them") == (args in left_out)
 
 
 def test_a_suggested_command_includes_the_requested_project(api: FakeApi, rmctl: Rmctl) -> None:

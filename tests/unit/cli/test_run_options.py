@@ -16,9 +16,9 @@ from tests.support.fake_api import FakeApi, Reply, Request, Response
 REQUIREMENTS = {"requiredCapacity": 0.5, "requiredMemoryMiB": 0, "onRuntimeFailure": "drop"}
 
 
-def bundle_of(api: FakeApi, rmctl: Rmctl, *words: str) -> dict[str, Any]:
+def bundle_of(api: FakeApi, rmctl: Rmctl, *args: str) -> dict[str, Any]:
     api.on("POST namespaces/default/bundles", Response({}))
-    result = rmctl("run", "--detach", *words)
+    result = rmctl("run", "--detach", *args)
     assert result.code == 0, result.err
     return api.sent("POST", "namespaces/default/bundles")[-1].body["spec"]
 
@@ -85,10 +85,10 @@ def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **
 @pytest.mark.parametrize("code", [0, 3])
 def test_lost_output_is_reported_with_its_size(api: FakeApi, rmctl: Rmctl, code: int) -> None:
     result = run_to_end(api, rmctl, code, output("one\ntwGAP 3145728\nnine\nGAP 1048576\nten\n"))
-    lost = "4.0 MiB of the command's output was lost: the node removed it before it was read\n"
+    lost = "4.0 MiB of the command's output was lost: the node discarded it before it was read\n"
     assert (result.code, result.out) == (code or 1, "one\nnine\nten\n")
     assert result.err.splitlines(keepends=True)[0] == f"rmctl: {'warning' if code else 'error'}: {lost}"
-    assert ("hint: let the command write a file" in result.err) == (code == 0)
+    assert ("hint: redirect the output to a file" in result.err) == (code == 0)
 
 
 def test_output_at_an_unknown_offset_is_not_printed(api: FakeApi, rmctl: Rmctl) -> None:
@@ -101,7 +101,7 @@ def test_output_at_an_unknown_offset_is_not_printed(api: FakeApi, rmctl: Rmctl) 
 def test_the_stored_tail_is_printed_if_the_node_never_returns_the_output(
     api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rmctl.cli.commands.run.OUTPUT_SECONDS", 0.0)
+    monkeypatch.setattr("rmctl.cli.commands.run.OUTPUT_TIMEOUT_SECONDS", 0.0)
     tail = output("7\n98\n99\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
     result = run_to_end(api, rmctl, 0, tail)
     assert (result.code, result.out) == (1, "98\n99\n")
@@ -113,9 +113,9 @@ def test_the_stored_tail_is_printed_if_the_node_never_returns_the_output(
 @pytest.mark.parametrize("status", [{"code": None}, {"code": 0}, {"code": None, "signal": 15}])
 @pytest.mark.parametrize("cause", ["evicted", "reclaimed"])
 def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, cause: str, status: Any) -> None:
-    fields = {"cause": cause, "reason": "ended with the drain of a", "signal": status.get("signal")}
+    fields = {"cause": cause, "reason": "evicted by the drain of a", "signal": status.get("signal")}
     error = (
-        "rmctl: error: the command was evicted before it finished, and is not run again: ended with the drain of a\n"
+        "rmctl: error: the command was evicted before it finished and will not be retried: evicted by the drain of a\n"
     )
     assert run_to_end(api, rmctl, status["code"], output("1\n"), **fields) == CliResult(8, "1\n", error)
 
@@ -123,8 +123,11 @@ def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, c
 @pytest.mark.parametrize(
     ("last_exit", "hint"),
     [
-        ({"cause": "outOfMemory", "reason": "over its 64 MiB"}, "rmctl: over its 64 MiB; --memory sets the limit\n"),
-        ({"reason": "out of memory"}, "rmctl: out of memory; --memory sets the limit\n"),
+        (
+            {"cause": "outOfMemory", "reason": "over its 64 MiB"},
+            "rmctl: over its 64 MiB; use --memory to raise the limit\n",
+        ),
+        ({"reason": "out of memory"}, "rmctl: out of memory; use --memory to raise the limit\n"),
         ({"cause": "exited", "reason": "not out of memory"}, ""),
     ],
 )

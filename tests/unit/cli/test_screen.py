@@ -16,7 +16,7 @@ MARKUP = "[red]not a colour[/red] :smile: [link=x]y[/]"
 
 
 @pytest.mark.parametrize(
-    ("words", "environment", "drawn"),
+    ("args", "environment", "drawn"),
     [
         ("get pools", {}, True),
         ("wait pool/local", {}, True),
@@ -30,10 +30,10 @@ MARKUP = "[red]not a colour[/red] :smile: [link=x]y[/]"
     ],
 )
 def test_rich_is_used_only_for_human_readable_output_on_a_colour_terminal(
-    api: FakeApi, words: str, environment: dict[str, str], drawn: bool
+    api: FakeApi, args: str, environment: dict[str, str], drawn: bool
 ) -> None:
     api.lists("pools", *the_demo()["pools"])
-    text = at_terminal(api, *words.split(), **environment)
+    text = at_terminal(api, *args.split(), **environment)
     assert text.endswith(f"\ncode 0, rich {drawn}\n")
     assert ("\x1b" in text) == drawn
 
@@ -51,7 +51,7 @@ def test_progress_does_not_interpret_user_text_as_markup(api: FakeApi) -> None:
 
 
 def test_progress_in_a_narrow_terminal_does_not_truncate_names(api: FakeApi) -> None:
-    api.lists("pools", an_object("pool", "local", ("False", "Broken", "no node has room for this job at all")))
+    api.lists("pools", an_object("pool", "local", ("False", "Broken", "no node has enough free capacity now")))
     text = re.sub(
         r"\x1b\[[0-9;?]*[a-zA-Z]", "", at_terminal(api, "wait", "pool/local", "--timeout", "300ms", COLUMNS="40")
     )
@@ -63,7 +63,7 @@ def test_the_detail_of_an_unready_resource_is_wrapped_and_not_truncated(
     width: int, lines: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
-    detail = "no node has room for this job at all"
+    detail = "no node has enough free capacity now"
     draw_table([("pool/a", "False", detail), ("pool/b", "True", "")], status=1)
     printed = capsys.readouterr().out
     assert re.sub(r"\s+", " ", printed).strip() == f"pool/a False {detail} pool/b True"
@@ -72,8 +72,8 @@ def test_the_detail_of_an_unready_resource_is_wrapped_and_not_truncated(
 
 def test_progress_without_a_terminal_prints_one_line_per_state_change(capsys: pytest.CaptureFixture[str]) -> None:
     with open_progress() as progress:
-        for state in ("waits", "waits", "runs"):
+        for state in ("waiting", "waiting", "running"):
             progress.update("job/a", state)
-    assert capsys.readouterr().err == "job/a  waits\njob/a  runs\n"
+    assert capsys.readouterr().err == "job/a  waiting\njob/a  running\n"
     assert isinstance(progress, LineProgress)
     assert type(open_progress(lines=False)) is Progress

@@ -16,7 +16,7 @@ from tests.support.cli_objects import a_bundle, a_job, all_kinds
 from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Response, status
 
-READY = ("True", "Running", "runs")
+READY = ("True", "Running", "is running")
 KEY = "acme/site#12"
 
 
@@ -36,7 +36,7 @@ def test_a_selector_that_matches_nothing_is_not_an_error(api: FakeApi, rmctl: Rm
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("args", "problem"),
     [
         (["delete", "bundles", "-l", " "], "-l: the selector is empty"),
         (["delete", "bundle/a", "-l", "a=b"], "a selector cannot be combined with a name"),
@@ -46,8 +46,8 @@ def test_a_selector_that_matches_nothing_is_not_an_error(api: FakeApi, rmctl: Rm
         (["logs"], "either JOB or -l SELECTOR is required"),
     ],
 )
-def test_an_ambiguous_selection_sends_nothing(api: FakeApi, rmctl: Rmctl, words: list[str], problem: str) -> None:
-    result = rmctl(*words)
+def test_an_ambiguous_selection_sends_nothing(api: FakeApi, rmctl: Rmctl, args: list[str], problem: str) -> None:
+    result = rmctl(*args)
     assert (result.code, result.err.startswith(f"rmctl: error: {problem}"), api.requests) == (2, True, [])
 
 
@@ -63,7 +63,7 @@ def test_logs_with_a_selector_prefixes_each_line_with_its_job(api: FakeApi, rmct
 
 def test_logs_warns_if_since_was_not_applied(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET jobs/a.primary.web/log", Response("one\n", headers={"Rmctl-Log-Untimed": "true"}))
-    assert rmctl("logs", "a/web", "--since", "5s").err.startswith("rmctl: warning: --since was not applied")
+    assert rmctl("logs", "a/web", "--since", "5s").err.startswith("rmctl: warning: --since was ignored")
 
 
 @pytest.mark.parametrize("flag", ["--no-ignore-not-found", "--ignore-not-found=false"])
@@ -72,7 +72,7 @@ def test_ignore_not_found_can_be_turned_off(rmctl: Rmctl, flag: str) -> None:
 
 
 def test_scale_points_to_count(rmctl: Rmctl) -> None:
-    assert "hint: `count`" in rmctl("scale", "bundle/a").err
+    assert "hint: to change a job's number of replicas, set its `count`" in rmctl("scale", "bundle/a").err
 
 
 def test_empty_files_are_skipped_unless_all_files_are_empty(tmp_path: Path) -> None:

@@ -57,7 +57,7 @@ name = "ship"
 pools = "all"
 job = {command = ["ship"], requirements = {requiredCapacity = 1}}
 """
-NOT_ENABLED = "settings.nodeServices: node services are an experiment that is not enabled"
+NOT_ENABLED = "settings.nodeServices: node services are experimental and not enabled"
 
 
 def with_settings(directory: Path, text: str) -> ServerSettings:

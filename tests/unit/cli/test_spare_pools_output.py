@@ -31,7 +31,7 @@ CHANGES = [
     {"field": "exclusive", "before": False, "after": True},
 ]
 PRINTED = """\
-  targetCount: 3 → 2, spares above that end, the coldest first
+  targetCount: 3 → 2, excess spares are terminated, coldest first
   shape: m4.large in eu-central-1 → m5.large in eu-central-1, for new spares
   reservedFor: none → encode
   exclusive: false → true
@@ -56,15 +56,17 @@ def test_each_spare_is_described(api: FakeApi, rmctl: Rmctl) -> None:
         {"name": "spot-1", "ready": True, "warmth": 0.5, "lastActivity": ago(120)},
         {"name": "spot-2", "ready": False, "warmth": 0, "lastActivity": ago(30)},
     ]
-    spare_pool = an_object("spare-pool", "tv", ("False", "Provisioning", "has 1 of 2 spares, 1 on its way"), spec=SPEC)
+    spare_pool = an_object(
+        "spare-pool", "tv", ("False", "Provisioning", "has 1 of 2 spares, 1 provisioning"), spec=SPEC
+    )
     spare_pool["status"] |= {"nodes": nodes, "consumedLastHour": 3}
     api.lists("spare-pools", spare_pool)
     lines = rmctl("describe", "spare-pool/tv").out.splitlines()
     assert lines[2:6] == [
         "Generation  1, observed 1             Target        2",
-        "Machines    m5.large in eu-central-1  Taken         3 in the last hour",
-        "Warm for    encode                    Reserved for  encode, and for no other",
-        "spot-1      idle for 2m, 50% warm     spot-2        on its way for 30s",
+        "Instances   m5.large in eu-central-1  Consumed      3 in the last hour",
+        "Warm for    encode                    Reserved for  encode (exclusive)",
+        "spot-1      idle for 2m, 50% warm     spot-2        launching for 30s",
     ]
 
 

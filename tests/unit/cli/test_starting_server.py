@@ -15,7 +15,9 @@ def test_the_hint_mentions_a_server_that_is_still_starting(tmp_path: Path, capsy
     command = ["--server", f"unix:{tmp_path}/rmctl.sock", "get", "pools"]
     lock = lock_directory(tmp_path)
     assert main(command) == 4
-    expected = f"hint: a server (pid {os.getpid()}) is starting or stopping there: try again in a few seconds\n"
+    expected = (
+        f"hint: a server (pid {os.getpid()}) is starting or stopping at this address; try again in a few seconds\n"
+    )
     assert capsys.readouterr().err.endswith(expected)
     lock.release()
     assert main(command) == 4

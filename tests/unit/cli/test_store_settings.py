@@ -17,8 +17,8 @@ EXPECTED = "settings.store: expected postgresql://USER@HOST/DATABASE, got "
     [
         ({"store": "mysql://me:quince@db/fleet"}, EXPECTED + '"mysql…"'),
         ({"store": "password=quince"}, EXPECTED + '"password…"'),
-        ({"store": "postgresql:///fleet", "workflows": {"engine": "dbos"}}, 'settings.workflows.engine: "dbos" keeps'),
-        ({"peerAddress": "one"}, 'settings.peerAddress: "one" is not HOST:PORT'),
+        ({"store": "postgresql:///fleet", "workflows": {"engine": "dbos"}}, 'settings.workflows.engine: "dbos" stores'),
+        ({"peerAddress": "one"}, 'settings.peerAddress: "one" is not a valid address: expected HOST:PORT'),
         ({"publicNames": ["lb.example:443"]}, 'settings.publicNames[0]: "lb.example:443" is not a host name or an IP'),
         ({"publicNames": ["*.example"]}, 'settings.publicNames[0]: "*.example" is not a host name or an IP'),
         ({"storeConnections": 3}, "settings.storeConnections: "),
@@ -33,17 +33,17 @@ def test_an_invalid_setting_is_reported_without_leaking_the_password(settings: d
 
 
 @pytest.mark.parametrize(
-    ("given", "names"),
+    ("addresses", "names"),
     [
         ("one:1, tls://two:2", ["one:1", "two:2"]),
         ("unix:/a,unix:/b,three:3", ["unix:/a", "unix:/b", "three:3"]),
         ("unix:/a,b/agents.sock", ["unix:/a%2Cb/agents.sock"]),
     ],
 )
-def test_commas_separate_servers_but_not_the_parts_of_a_path(given: str, names: list[str]) -> None:
-    assert [target.name for target in targets(given)] == names
+def test_commas_separate_servers_but_not_the_parts_of_a_path(addresses: str, names: list[str]) -> None:
+    assert [target.name for target in targets(addresses)] == names
 
 
 def test_an_invalid_address_in_a_list_is_reported() -> None:
-    with pytest.raises(InvalidSettings, match='"two" is neither'):
+    with pytest.raises(InvalidSettings, match='expected unix:/path or HOST:PORT, got "two"'):
         targets("one:1,two")

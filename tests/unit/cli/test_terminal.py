@@ -50,7 +50,7 @@ def test_safe_json_round_trips(document: dict[str, str]) -> None:
 
 @pytest.mark.req("B83")
 def test_non_ascii_characters_are_escaped_on_an_ascii_terminal() -> None:
-    code = "from rmctl.cli.output.terminal import prepare, out, safe\nprepare()\nout(safe('2 × 日'))"
+    code = "from rmctl.cli.output.terminal import prepare_streams, out, safe\nprepare_streams()\nout(safe('2 × 日'))"
     environment = {**os.environ, "LANG": "C", "PYTHONIOENCODING": "ascii"}
     result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)
     assert result.stdout == b"2 \\xd7 \\u65e5\n"

@@ -62,7 +62,7 @@ def test_history_and_undo_output(api: FakeApi, rmctl: Rmctl, golden: Callable[[s
 
 
 def test_undo_on_failure_requires_wait(api: FakeApi, rmctl: Rmctl) -> None:
-    for words in ((), ("--wait", "--dry-run")):
-        result = rmctl("apply", "-f", "x.yaml", "--undo-on-failure", *words)
+    for args in ((), ("--wait", "--dry-run")):
+        result = rmctl("apply", "-f", "x.yaml", "--undo-on-failure", *args)
         assert (result.code, api.requests) == (2, [])
-        assert "--undo-on-failure requires --wait, and no --dry-run" in result.err
+        assert "--undo-on-failure requires --wait and cannot be combined with --dry-run" in result.err

@@ -39,11 +39,13 @@ def errors(rmctl: Rmctl, tmp_path: Path) -> Callable[[str], list[str]]:
 def test_a_field_from_another_tool_is_rejected_with_its_position(errors: Callable[[str], list[str]]) -> None:
     assert errors("image: nginx") == []
     (error,) = errors("containers: nginx")
-    assert error == "9:7: spec.jobs[0].containers: is not supported; name the image alone, as in image: nginx:1.27"
+    assert (
+        error == "9:7: spec.jobs[0].containers: is not supported; use the image field instead, as in image: nginx:1.27"
+    )
 
 
 def test_a_shell_variable_is_rejected_with_a_hint_to_escape_it(errors: Callable[[str], list[str]]) -> None:
     (error,) = errors("command: [sh, -c, 'echo ${HOME}']")
     assert error.startswith("9:25: spec.jobs[0].command[2]: unknown reference ${HOME}")
-    assert "write $${HOME}" in error
+    assert "use $${HOME}" in error
     assert errors("command: [sh, -c, 'echo $${HOME}']") == []

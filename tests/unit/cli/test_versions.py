@@ -23,8 +23,8 @@ def git(directory: Path, *args: str) -> str:
 
 def test_the_commit_comes_from_the_checkout_or_the_build(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("one")
-    for words in (["init"], ["add", "file"], ["commit", "-m", "One"], ["tag", "-a", "v1", "-m", "v1"]):
-        git(tmp_path, *words)
+    for args in (["init"], ["add", "file"], ["commit", "-m", "One"], ["tag", "-a", "v1", "-m", "v1"]):
+        git(tmp_path, *args)
     commit = git(tmp_path, "rev-parse", "HEAD")[:12]
     assert find_commit(tmp_path) == commit
     (tmp_path / "file").write_text("two")

@@ -14,7 +14,7 @@ from rmctl.cli.views.summary import summary_from_condition
 from rmctl.cli.views.wire import name
 from tests.support.cli_objects import a_bundle, a_job
 
-NO_NODES = ("False", "NoFit", "waits for a place: the pool has no nodes")
+NO_NODES = ("False", "NoFit", "is waiting for a node: the pool has no nodes")
 EMPTY_POOL = {"reason": "NoNodes", "message": "any wording"}
 
 
@@ -37,19 +37,19 @@ def bundle_change(*ready: str) -> WatchChange:
 
 
 def test_progress_for_a_bundle_includes_its_jobs_blockers(capsys: pytest.CaptureFixture[str]) -> None:
-    waiting = bundle_change("False", "NoFit", "0 of 1 job runs, 1 waits")
+    waiting = bundle_change("False", "NoFit", "0 of 1 job running, 1 waiting")
     pending = job_change(*NO_NODES, blocker=EMPTY_POOL)
-    wait_after(READY, waiting, pending, pending, job_change("False", "Starting", "starts on n"), waiting)
+    wait_after(READY, waiting, pending, pending, job_change("False", "Starting", "is starting on n"), waiting)
     join = "rmctl node join NAME --pool local"
     assert capsys.readouterr().err.splitlines() == [
-        "bundle/hello  NoFit: 0 of 1 job runs, 1 waits",
-        f"job/hello/primary/web  NoFit: waits for a place: the pool has no nodes. Next: {join}",
+        "bundle/hello  NoFit: 0 of 1 job running, 1 waiting",
+        f"job/hello/primary/web  NoFit: is waiting for a node: the pool has no nodes. Next: {join}",
     ]
 
 
 def test_progress_for_a_deletion_includes_its_blocker(capsys: pytest.CaptureFixture[str]) -> None:
-    cause = "stops on n-b, which is silent; waits for its return, or for `rmctl node lost n-b`"
-    stopping = job_change("False", "Deleting", "is being deleted: stops on n-b", node="n-b")
+    cause = "is stopping on n-b, which is not responding; waiting for it to return, or for `rmctl node lost n-b`"
+    stopping = job_change("False", "Deleting", "is being deleted: is stopping on n-b", node="n-b")
     blocked = job_change(
         "False", "Deleting", f"is being deleted: {cause}", blocker={"reason": "Deleting", "message": cause}
     )
@@ -66,7 +66,7 @@ def test_waiting_for_creation_continues_after_an_empty_list() -> None:
     empty = WatchChange("SYNCED", "bundle")
     wait = wait_after(CreatedGoal(), empty)
     assert str(wait.timeout_error(2)) == "bundle/hello does not exist after 2s"
-    created = bundle_change("False", "NoFit", "0 of 1 job runs, 1 waits")
+    created = bundle_change("False", "NoFit", "0 of 1 job running, 1 waiting")
     assert [name(document) for document in wait_after(CreatedGoal(), empty, created).reached] == ["hello"]
 
 
