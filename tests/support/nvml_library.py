@@ -17,15 +17,15 @@ import json, sys
 from dataclasses import asdict
 from pathlib import Path
 from rmctl.agent.hardware.gpu_devices import devices_of
-from rmctl.agent.hardware.gpus import Nvml, Unreadable
+from rmctl.agent.hardware.gpus import Nvml, NvmlUnavailable
 library = Nvml.open(Path(sys.argv[1]))
 print(json.dumps(library is not None), flush=True)
 for _ in sys.stdin:
     try:
-        cards = library.cards()
+        cards = library.list_gpus()
         told = {"devices": [asdict(device) for device in devices_of(cards)]}
-        told["sick"] = {card.id: card.health.reason for card in cards if not card.health.well}
-    except Unreadable as error:
+        told["sick"] = {card.id: card.health.reason for card in cards if not card.health.healthy}
+    except NvmlUnavailable as error:
         told = {"unreadable": str(error)}
     print(json.dumps(told), flush=True)
 """
