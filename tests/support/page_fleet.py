@@ -106,7 +106,7 @@ def _add_pools_and_nodes(tx: Tx, count: int) -> None:
         put(tx, Ref("pool", pool), a_pool(), condition("Ready", True, "HasCapacity", f"has {count // 3} nodes"))
     for number in range(count):
         name, pool = f"{POOLS[number % 3]}-{number:04}", POOLS[number % 3]
-        ready = condition("Ready", True, "Connected", "is connected, 20 of 32 vcpu claimed")
+        ready = condition("Ready", True, "Connected", "is connected, 20 of 32 vCPU claimed")
         capacity = {"vcpu": Amount(total=32, cap=32, reserved=20, free=12)}
         put(tx, Ref("node", name), {"pool": pool}, ready, phase="running", capacity=capacity)
         nodes.put_facts(tx, NodeFacts(name, "b", Inventory(32000, 32), tx.now, connected=True))
@@ -123,7 +123,7 @@ def _job(tx: Tx, number: int, count: int) -> None:
     spec, ref = a_job_spec("encode", bundle=name, pool=pool), Ref("job", f"{name}.primary.encode", "default")
     if number < WAITING:
         spec["requirements"]["requiredGpuCapacity"] = 1
-        waiting = condition("Ready", False, "NoFit", f"waits for a place: {NO_GPU}")
+        waiting = condition("Ready", False, "NoFit", f"is waiting for a node: {NO_GPU}")
         put(
             tx, ref, spec, waiting, condition("Unschedulable", True, "NoFit", NO_GPU), owner=bundle.uid, phase="pending"
         )
@@ -133,6 +133,6 @@ def _job(tx: Tx, number: int, count: int) -> None:
         job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=node, blocker=blocker)
         nodes.put_log_tail(tx, LogTail(job.uid, "i-1", 1, b"reading manifest.yaml\nno such file\n", False, tx.now))
     else:
-        running = condition("Ready", True, "Running", f"runs on {node}")
+        running = condition("Ready", True, "Running", f"is running on {node}")
         job = put(tx, ref, spec, running, owner=bundle.uid, phase="running", node=node)
         ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, "i-1", pool, node, 500, 0, 64, ()))

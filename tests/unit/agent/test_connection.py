@@ -12,7 +12,7 @@ DIGEST = "0f" * 32
 
 
 @pytest.mark.parametrize(
-    ("address", "dialled"),
+    ("address", "expected"),
     [
         ("unix:/run/agents.sock", Target("unix:/run/agents.sock")),
         ("unix:///run/agents.sock", Target("unix:/run/agents.sock")),
@@ -25,22 +25,22 @@ DIGEST = "0f" * 32
         ("tls://127.0.0.1:7071", Target("127.0.0.1:7071", "127.0.0.1", 7071)),
     ],
 )
-def test_remote_and_tls_scheme_addresses_are_dialed_over_tls(address: str, dialled: Target):
+def test_remote_and_tls_scheme_addresses_are_dialed_over_tls(address: str, expected: Target):
     """A target has a host only if it uses TLS."""
-    assert target(address) == dialled
+    assert target(address) == expected
 
 
 @pytest.mark.parametrize(
-    ("address", "words"),
+    ("address", "message"),
     [
-        ("unix:/" + "x" * 119, "socket path is 120 bytes, limit 107"),
-        ("host:99999", "neither unix:/path nor HOST:PORT"),
-        (":", "neither unix:/path nor HOST:PORT"),
-        ("http://x", "neither unix:/path nor HOST:PORT"),
+        ("unix:/" + "x" * 119, "socket path is 120 bytes; the limit is 107"),
+        ("host:99999", "expected unix:/path or HOST:PORT"),
+        (":", "expected unix:/path or HOST:PORT"),
+        ("http://x", "expected unix:/path or HOST:PORT"),
     ],
 )
-def test_invalid_addresses_are_rejected(address: str, words: str):
-    with pytest.raises(InvalidSettings, match=words):
+def test_invalid_addresses_are_rejected(address: str, message: str):
+    with pytest.raises(InvalidSettings, match=message):
         target(address)
 
 
@@ -53,9 +53,9 @@ def test_a_token_may_include_a_ca_digest():
 
 @pytest.mark.parametrize("text", ["", "short", "with space" * 3, f"{'a' * 43}.abc", f"{'a' * 43}.{DIGEST}.x"])
 def test_a_malformed_token_is_rejected_without_being_echoed(text: str):
-    with pytest.raises(InvalidSettings) as refusal:
+    with pytest.raises(InvalidSettings) as raised:
         parse_token(text)
-    assert str(refusal.value) == "the join token is malformed: create one with `rmctl node token NODE`"
+    assert str(raised.value) == "the join token is malformed: create one with `rmctl node token NODE`"
 
 
 def test_the_credential_is_generated_once_and_readable_only_by_its_owner(tmp_path):

@@ -10,7 +10,7 @@ import pytest
 UNSHARE = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
 SCRIPT = """
 import os, select, signal, subprocess, sys
-from rmctl.agent.signals import run_below_init
+from rmctl.agent.signals import run_with_init
 
 def run():
     started = subprocess.run(["sh", "-c", "sleep 0.1 >/dev/null & echo $!"], stdout=subprocess.PIPE, check=True)
@@ -26,7 +26,7 @@ def run():
     os.kill(1, signal.SIGTERM)
     return 7 if signal.sigwait([signal.SIGTERM]) else 2
 
-sys.exit(run_below_init(run))
+sys.exit(run_with_init(run))
 """
 
 

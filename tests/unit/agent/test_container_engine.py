@@ -21,13 +21,13 @@ DENIED = (
     "to the resource is denied"
 )
 NEEDS_LOGIN = (
-    "docker.io denies access; if the image exists, give the job a container.login, or run `docker login docker.io` or "
-    "`podman login docker.io` on the node, as the user of its agent"
+    "docker.io denied access; if the image exists, set the job's container.login, or run `docker login docker.io` or "
+    "`podman login docker.io` on the node, as the agent's user"
 )
 
 
 @pytest.mark.parametrize(
-    ("setting", "environment", "found"),
+    ("setting", "environment", "sockets"),
     [
         ("", {}, SYSTEM_SOCKETS),
         ("", {"XDG_RUNTIME_DIR": "/run/user/7"}, [*ROOTLESS_SOCKETS, *SYSTEM_SOCKETS]),
@@ -38,15 +38,15 @@ NEEDS_LOGIN = (
     ],
 )
 def test_engine_precedence_is_setting_then_docker_host_then_default_sockets(
-    setting: str, environment: dict[str, str], found: list[str]
+    setting: str, environment: dict[str, str], sockets: list[str]
 ):
     check_engine(setting)
-    assert list_sockets(setting, environment) == tuple(map(Path, found))
+    assert list_sockets(setting, environment) == tuple(map(Path, sockets))
 
 
 @pytest.mark.parametrize("setting", ["tcp://engine.invalid:2375", "unix:", "unix:relative", "/srv/e.sock"])
 def test_an_engine_that_is_not_a_local_socket_is_rejected(setting: str):
-    with pytest.raises(InvalidSettings, match=f'--engine: "{setting}" is neither unix:/PATH nor none'):
+    with pytest.raises(InvalidSettings, match=f'--engine: expected unix:/PATH or none, got "{setting}"'):
         check_engine(setting)
 
 
@@ -87,27 +87,27 @@ def test_progress_adds_up_the_layers():
 
 
 @pytest.mark.parametrize(
-    ("error", "words"),
+    ("error", "message"),
     [
-        ("manifest for nginx:1.72 not found: manifest unknown: manifest unknown", "its registry has no such image"),
-        ("failed to resolve reference docker.io/library/nginx:1.72: not found", "its registry has no such image"),
+        ("manifest for nginx:1.72 not found: manifest unknown: manifest unknown", "image not found in the registry"),
+        ("failed to resolve reference docker.io/library/nginx:1.72: not found", "image not found in the registry"),
         ("Get https://registry-1.docker.io/v2/: dial tcp: no such host", None),
         (DENIED, NEEDS_LOGIN),
-        ("write /var/lib/docker/tmp/x: no space left on device", "the disk of the container engine is full"),
+        ("write /var/lib/docker/tmp/x: no space left on device", "the container engine's disk is full"),
         ("open /var/lib/x: permission denied", None),
     ],
 )
-def test_common_pull_failures_have_specific_messages(error: str, words: str | None):
-    assert explain("nginx:1.72", error) == f"nginx:1.72: {words or error}"
+def test_common_pull_failures_have_specific_messages(error: str, message: str | None):
+    assert explain("nginx:1.72", error) == f"nginx:1.72: {message or error}"
 
 
 @pytest.mark.parametrize("error", [DENIED, "unauthorized: incorrect username or password"])
 def test_a_rejected_job_login_is_identified_in_the_error(error: str):
     assert explain("shop.example/api:1", error, has_login=True) == (
-        "shop.example/api:1: shop.example refuses the job's container.login: its password is wrong, or its user may "
-        "not read this image"
+        "shop.example/api:1: shop.example rejected the job's container.login: the password is wrong, or the user "
+        "cannot pull this image"
     )
-    assert explain("nginx:1.72", "manifest unknown", has_login=True) == "nginx:1.72: its registry has no such image"
+    assert explain("nginx:1.72", "manifest unknown", has_login=True) == "nginx:1.72: image not found in the registry"
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_a_rejected_job_login_is_identified_in_the_error(error: str):
     ],
 )
 def test_an_image_for_another_architecture_is_a_permanent_failure(error: str):
-    reason = "nginx:1: the image has no build for this node's CPU architecture"
+    reason = "nginx:1: the image is not available for this node's CPU architecture"
     assert (is_permanent(error), explain("nginx:1", error)) == (True, reason)
 
 
@@ -128,20 +128,20 @@ def test_an_expired_login_is_a_permanent_failure():
     error = "reading manifest 1 in shop.example/api: denied: Your authorization token has expired."
     assert is_permanent(error)
     assert explain("shop.example/api:1", error, has_login=True) == (
-        "shop.example/api:1: the job's container.login for shop.example has expired; set its secret again"
+        "shop.example/api:1: the job's container.login for shop.example has expired; update its secret"
     )
     assert explain("shop.example/api:1", error) == (
         "shop.example/api:1: the node's login for shop.example has expired; run `docker login shop.example` or "
-        "`podman login shop.example` on the node, as the user of its agent"
+        "`podman login shop.example` on the node, as the agent's user"
     )
 
 
 @pytest.mark.parametrize(
-    ("error", "lasting"),
+    ("error", "permanent"),
     [
         ("reading manifest 1 in shop.example/api: denied: User is not allowed to read this repository", True),
         ("open /var/lib/x: permission denied: try again", False),
     ],
 )
-def test_a_denial_is_permanent_only_if_it_comes_from_the_registry(error: str, *, lasting: bool):
-    assert is_permanent(error) == lasting
+def test_a_denial_is_permanent_only_if_it_comes_from_the_registry(error: str, *, permanent: bool):
+    assert is_permanent(error) == permanent

@@ -12,7 +12,7 @@ def lines(begin: int, end: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("heard", "log", "missed"),
+    ("received", "log", "missed"),
     [
         pytest.param(b"", lines(0, 3), lines(0, 3), id="nothing was heard"),
         pytest.param(lines(0, 3), lines(0, 3), b"", id="nothing is new"),
@@ -22,13 +22,13 @@ def lines(begin: int, end: int) -> bytes:
         pytest.param(lines(0, 2000), b"", GAP_MARKER, id="emptied"),
     ],
 )
-def test_missed_output_is_backfilled_from_the_engine_log_once(heard: bytes, log: bytes, missed: bytes) -> None:
+def test_missed_output_is_backfilled_from_the_engine_log_once(received: bytes, log: bytes, missed: bytes) -> None:
     written = bytearray()
     relay = OutputRelay(written.extend)
-    relay.follow(iter([heard]))
+    relay.follow(iter([received]))
     relay.catch_up(lambda _: log)
     relay.catch_up(lambda _: log)
-    assert written == heard + missed
+    assert written == received + missed
 
 
 def test_backfill_falls_back_to_timestamps_if_the_log_is_encoded_differently() -> None:

@@ -64,7 +64,10 @@ def test_an_identity_token_is_passed_in_the_identitytoken_field(node: Node) -> N
 def test_a_missing_login_is_a_problem_only_for_the_registrys_own_helper(node: Node) -> None:
     node.helper("a", NOT_FOUND)
     assert node.login({"credsStore": "a"}) == ("", "")
-    assert node.login({"credHelpers": {"r.example": "a"}}) == ("", f"docker-credential-a has no login for it; {ADVICE}")
+    assert node.login({"credHelpers": {"r.example": "a"}}) == (
+        "",
+        f"docker-credential-a has no credentials for it; {ADVICE}",
+    )
 
 
 @pytest.mark.parametrize(
@@ -89,8 +92,8 @@ def test_a_helper_that_cannot_run_is_reported_and_auths_still_apply(node: Node) 
     stored = {"username": "file", "password": "pw", "serveraddress": "r.example"}
     assert node.login(config) == (stored, "docker-credential-a is not on the agent's PATH; install it on the node")
     node.helper("a", ECHO, mode=0o644)
-    assert node.login(config) == (stored, "docker-credential-a cannot be run: Permission denied")
-    assert node.login({"credsStore": "a/b"}) == ("", '"a/b" in config.json is not the name of a credential helper')
+    assert node.login(config) == (stored, "cannot run docker-credential-a: Permission denied")
+    assert node.login({"credsStore": "a/b"}) == ("", '"a/b" in config.json is not a valid credential helper name')
 
 
 def test_a_helper_that_hangs_is_killed_with_its_children(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

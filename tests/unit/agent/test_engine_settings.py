@@ -34,9 +34,9 @@ def test_a_container_gets_its_gpus_volumes_and_ports():
     assert host["NetworkMode"] == "bridge"
 
 
-@pytest.mark.parametrize(("given", "inside"), [("www", "/rmctl/www"), ("/srv", "/srv"), (".", None)])
-def test_the_working_directory_is_in_the_job_directory_or_in_the_image(given: str, inside: str | None):
-    settings = settings_of(an_order(image="nginx", working_dir=given), {}, [], "localhost")
+@pytest.mark.parametrize(("configured", "inside"), [("www", "/rmctl/www"), ("/srv", "/srv"), (".", None)])
+def test_the_working_directory_is_in_the_job_directory_or_in_the_image(configured: str, inside: str | None):
+    settings = settings_of(an_order(image="nginx", working_dir=configured), {}, [], "localhost")
     assert settings.get("WorkingDir") == inside
 
 

@@ -16,7 +16,7 @@ VALUES = {"param.rate": "4500", "param.other": "${param.rate}", "node.address": 
 
 
 @pytest.mark.parametrize(
-    ("text", "becomes"),
+    ("text", "expanded"),
     [
         ("plain $HOME $(id) ${", "plain $HOME $(id) ${"),
         ("${param.rate}k", "4500k"),
@@ -26,8 +26,8 @@ VALUES = {"param.rate": "4500", "param.other": "${param.rate}", "node.address": 
         ("${param.other}", "${param.rate}"),
     ],
 )
-def test_references_are_not_expanded_recursively(text: str, becomes: str):
-    assert fill(text, VALUES, "command[0]") == becomes
+def test_references_are_not_expanded_recursively(text: str, expanded: str):
+    assert fill(text, VALUES, "command[0]") == expanded
 
 
 @pytest.mark.parametrize("text", ["${param.nope}", "${HOME}", "${}", "${node.name}"])
@@ -98,19 +98,19 @@ def test_the_environment_has_the_member_number_and_first_port():
 
 
 @pytest.mark.parametrize(
-    ("fields", "secrets", "words"),
+    ("fields", "secrets", "message"),
     [
         ({"env": {"RM_JOB": "x"}}, {}, "env.RM_JOB: names that start with RM_ or NORSK_ are reserved"),
         ({}, {"NORSK_X": "x"}, "secretEnv.NORSK_X: names that start with RM_ or NORSK_ are reserved"),
         ({"env": {"A B": "x"}}, {}, "env: 'A B' must match "),
         ({"env": {"A": "a\0b"}}, {}, "env.A: must not contain a null character"),
-        ({"parameters": {"a-b": "1", "a.b": "2"}}, {}, 'parameters: "a-b" and "a.b" both become RM_PARAM_A_B'),
+        ({"parameters": {"a-b": "1", "a.b": "2"}}, {}, 'parameters: "a-b" and "a.b" both map to RM_PARAM_A_B'),
     ],
 )
-def test_reserved_and_invalid_variables_are_rejected(fields: dict[str, Any], secrets: dict[str, str], words: str):
-    with pytest.raises(InvalidSpec) as refusal:
+def test_reserved_and_invalid_variables_are_rejected(fields: dict[str, Any], secrets: dict[str, str], message: str):
+    with pytest.raises(InvalidSpec) as raised:
         build(an_order(**fields), secrets, {}, address="")
-    assert str(refusal.value).startswith(words)
+    assert str(raised.value).startswith(message)
 
 
 def test_parameter_names_are_uppercased():

@@ -99,9 +99,9 @@ async def test_a_job_that_connects_during_a_pause_responds_at_its_next_checkpoin
 
 async def test_an_oversized_payload_raises_value_error(tmp_path: Path):
     def job(handover: Handover) -> str:
-        with pytest.raises(ValueError, match=r"^payload: at most 65536 bytes, got 65537$") as refusal:
+        with pytest.raises(ValueError, match=r"^payload: must be at most 65536 bytes, got 65537$") as raised:
             handover.start("x" * 65537)
-        return str(refusal.value)
+        return str(raised.value)
 
     async def nothing(_agent: AgentSide) -> None: ...
 
@@ -124,7 +124,7 @@ async def test_an_oversized_position_aborts_the_migration_but_not_the_job(
 
     _, rejected = await run_handover(tmp_path, job, lambda agent: agent.pause(1, ""))
     assert rejected.code == "HANDOVER_INVALID_ANSWER"
-    assert capfd.readouterr().err == "rmctl.handover: position: at most 65536 bytes, got 65537\n"
+    assert capfd.readouterr().err == "rmctl.handover: position: must be at most 65536 bytes, got 65537\n"
 
 
 def test_the_module_can_be_vendored_with_only_the_standard_library(tmp_path: Path):

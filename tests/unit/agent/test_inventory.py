@@ -78,43 +78,49 @@ def test_devices_are_read_from_a_file(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("document", "said"),
+    ("document", "message"),
     [
         ({}, "expected a list of objects with id and class"),
         ([1], "[0]: expected an object with id and class"),
         ([{"id": "x"}], "[0].class: expected 1 to 63 letters"),
         ([{"id": "x", "class": "g p u"}], "[0].class: expected 1 to 63 letters"),
-        ([{"id": "", "class": "gpu"}], "[0].id: expected 1 to 253 printable ASCII characters, no blank and no comma"),
+        ([{"id": "", "class": "gpu"}], "[0].id: expected 1 to 253 printable ASCII characters without spaces or commas"),
         ([{"id": "a,b", "class": "gpu"}], "[0].id: expected 1 to 253 printable ASCII"),
         ([{"id": "a\0", "class": "gpu"}], "[0].id: expected 1 to 253 printable ASCII"),
         ([{"id": "\ud800", "class": "gpu"}], "[0].id: expected 1 to 253 printable ASCII"),
         ([{"id": "x", "class": "gpu", "parent": ""}], "[0].parent: expected 1 to 253 printable ASCII"),
-        ([{"id": "x", "class": "gpu", "parent": "x"}], '[0].parent: "x" has a parent itself'),
+        ([{"id": "x", "class": "gpu", "parent": "x"}], '[0].parent: "x" has a parent of its own'),
         (
             [{"id": "x", "class": "g", "parent": "y"}, {"id": "y", "class": "g", "parent": "z"}],
             '[0].parent: "y" has a parent',
         ),
         ([{"id": "x", "class": "gpu", "links": ["x"]}], "[0].links: 'x' is not the id of another device"),
         ([{"id": "x", "class": "gpu", "attributes": {"a": float("nan")}}], "expected JSON: NaN is not a number"),
-        ([{"id": "x", "class": "gpu", "attributes": {"a": "b" * 1025}}], "[0].attributes.'a': at most 1024 printable"),
+        (
+            [{"id": "x", "class": "gpu", "attributes": {"a": "b" * 1025}}],
+            "[0].attributes.'a': name and value must total at most 1024 printable",
+        ),
         (
             [{"id": "x", "class": "gpu", "attributes": {f"k{at}": "v" * 999 for at in range(1100)}}],
-            "at most 1048576 bytes",
+            "the file is larger than 1048576 bytes",
         ),
-        ([{"id": "x", "class": "gpu", "numa": 2**31}], "[0].numa: expected a whole number of 0 to 65535"),
+        ([{"id": "x", "class": "gpu", "numa": 2**31}], "[0].numa: expected an integer from 0 to 65535"),
         ([{"id": "x", "class": "gpu"}, {"id": "x", "class": "gpu"}], '[1].id: "x" is listed twice'),
-        ([{"id": "x", "class": "gpu", "numa": -1}], "[0].numa: expected a whole number of 0 to 65535"),
+        ([{"id": "x", "class": "gpu", "numa": -1}], "[0].numa: expected an integer from 0 to 65535"),
         ([{"id": "x", "class": "gpu", "healthy": "yes"}], "[0].healthy: expected true or false"),
         ([{"id": "x", "class": "gpu", "links": {"y": "ETH"}}], "[0].links.y: expected one of NV, PIX, PXB, PHB, NODE"),
         ([{"id": "x", "class": "gpu", "links": 5}], "[0].links: expected a list of ids"),
-        ([{"id": "x", "class": "gpu", "attributes": {"a": []}}], "[0].attributes.a: expected text, a number"),
-        ([{"id": "x", "class": "gpu", "model": "H100"}], "[0]: unknown field model; known are attributes, bookable"),
+        ([{"id": "x", "class": "gpu", "attributes": {"a": []}}], "[0].attributes.a: expected a string, a number"),
+        (
+            [{"id": "x", "class": "gpu", "model": "H100"}],
+            "[0]: unknown field model; valid fields are attributes, bookable",
+        ),
     ],
 )
-def test_an_invalid_devices_file_is_rejected_with_the_field_path(tmp_path: Path, document: Any, said: str):
+def test_an_invalid_devices_file_is_rejected_with_the_field_path(tmp_path: Path, document: Any, message: str):
     path = tmp_path / "devices.json"
     path.write_text(json.dumps(document))
-    with pytest.raises(InvalidSettings, match=f"^--devices: {re.escape(str(path))}: {re.escape(said)}"):
+    with pytest.raises(InvalidSettings, match=f"^--devices: {re.escape(str(path))}: {re.escape(message)}"):
         read_inventory(settings(tmp_path, devices=path))
 
 
@@ -170,11 +176,13 @@ def test_the_machine_id_is_read_from_the_operating_system(tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [("[" * 100_000, "expected JSON: nested too deeply"), ('[{"id": "a", "id": "b"}]', '"id" appears twice')],
 )
-def test_a_devices_file_with_deep_nesting_or_duplicate_keys_is_rejected(tmp_path: Path, text: str, said: str) -> None:
+def test_a_devices_file_with_deep_nesting_or_duplicate_keys_is_rejected(
+    tmp_path: Path, text: str, message: str
+) -> None:
     path = tmp_path / "devices.json"
     path.write_text(text)
-    with pytest.raises(InvalidSettings, match=re.escape(said)):
+    with pytest.raises(InvalidSettings, match=re.escape(message)):
         read_inventory(settings(tmp_path, devices=path))

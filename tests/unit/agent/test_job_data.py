@@ -70,7 +70,7 @@ def test_a_new_job_does_not_start_until_the_old_directory_is_renamed(tmp_path: P
     leave_file(tmp_path)
     (tmp_path / "jobs").chmod(0o500)
     assert [(line["part"], line["name"]) for line in remove(agent)] == [("directory", NAME)]
-    with pytest.raises(OSError, match="directory of a deleted job of the same name: Permission denied"):
+    with pytest.raises(OSError, match="directory of a deleted job with the same name: Permission denied"):
         unprivileged(partial(anyio.run, agent.prepare, START_REQUEST))
     (tmp_path / "jobs").chmod(0o700)
     anyio.run(agent.prepare, START_REQUEST)
@@ -85,7 +85,7 @@ def test_only_a_new_job_with_volumes_waits_for_old_volumes_to_be_removed(tmp_pat
     assert remaining(tmp_path) == [f"deleted-volumes/{NAME}"]
     anyio.run(job_data(tmp_path).prepare, START_REQUEST)
     with_volume = an_order(image="nginx", container=Container(volumes={"/data": "data"}))
-    with pytest.raises(EngineError, match="volumes of a deleted job of the same name: this node has no container"):
+    with pytest.raises(EngineError, match="volumes of a deleted job with the same name: this node has no container"):
         anyio.run(job_data(tmp_path).prepare, with_volume)
 
 

@@ -21,19 +21,19 @@ NAME = "b.primary.j"
 FULL_DISK = """
 import subprocess, tempfile
 from pathlib import Path
-from rmctl.agent.jobs.job_files import FileDirectories, write, write_again
+from rmctl.agent.jobs.job_files import FileLocations, rewrite, write
 from rmctl.agent.start_request import JobFile
 disk = Path(tempfile.mkdtemp())
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(disk)], check=True)
-directories = FileDirectories(disk / "jobs", "j", disk / "own", disk / "files" / "j.json")
+directories = FileLocations(disk / "jobs", "j", disk / "own", disk / "files" / "j.json")
 mounts = write([JobFile("a", "old"), JobFile("/a", "old")], directories, Path)
-said = []
+errors = []
 for path in ("a", "/a"):
     try:
-        write_again([JobFile(path, "x" * 70000)], directories)
+        rewrite([JobFile(path, "x" * 70000)], directories)
     except OSError as error:
-        said.append(error.strerror)
-print(said, (disk / "jobs" / "j" / "a").read_text(), Path(mounts["/a"]).read_text())
+        errors.append(error.strerror)
+print(errors, (disk / "jobs" / "j" / "a").read_text(), Path(mounts["/a"]).read_text())
 """
 
 
@@ -91,7 +91,7 @@ def test_a_secret_is_a_symlink_to_a_private_in_memory_file(directories: FileLoca
 
 
 def test_a_node_without_an_in_memory_file_system_rejects_secrets(tmp_path: Path):
-    with pytest.raises(JobRejected, match="no file system in memory for secrets") as rejected:
+    with pytest.raises(JobRejected, match="no in-memory file system for secrets") as rejected:
         SecretMemory(tmp_path, [Path("/proc"), tmp_path / "none"]).open("i")
     assert rejected.value.code == "JOB_REJECTED_NO_PROGRAM"
 
@@ -99,7 +99,7 @@ def test_a_node_without_an_in_memory_file_system_rejects_secrets(tmp_path: Path)
 def test_secrets_are_not_written_to_a_directory_that_others_can_access(memory: SecretMemory):
     directory = memory.open("i").parent
     directory.chmod(0o755)
-    with pytest.raises(PermissionError, match="others may enter"):
+    with pytest.raises(PermissionError, match="is accessible to other users"):
         memory.open("i")
 
 
@@ -171,9 +171,10 @@ def test_all_secrets_of_a_job_are_masked():
 @pytest.mark.needs("user-namespaces")
 def test_a_full_disk_is_reported_and_preserves_the_old_contents():
     """Runs on a private 64 KiB file system."""
+    no_space = "no disk space left for the job's files"
     result = subprocess.run(["unshare", "-rm", sys.executable, "-c", FULL_DISK], capture_output=True, check=False)
     assert (result.returncode, result.stderr, result.stdout) == (
         0,
         b"",
-        b"['no space for files', 'no space for files'] old old\n",
+        f"{[no_space, no_space]} old old\n".encode(),
     )

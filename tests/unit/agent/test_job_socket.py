@@ -142,7 +142,7 @@ async def test_a_source_pauses_and_resumes_its_output(tmp_path: Path):
 async def test_a_target_is_ready_applies_a_position_and_then_starts(tmp_path: Path):
     agent = Agent(tmp_path, takes_over=True)
     rejected = await agent.handover.apply("7")
-    assert rejected == Rejected("HANDOVER_NOT_READY", "this instance has not said that it is ready to take over")
+    assert rejected == Rejected("HANDOVER_NOT_READY", "this instance has not reported that it is ready to take over")
     async with agent.serving(), agent.job() as job:
         assert await job.exchange({"type": "ready", "payload": "p"}) == {"type": "takeOver"}
         while not agent.reported:
@@ -160,15 +160,15 @@ async def test_a_target_that_has_not_taken_over_is_not_paused(tmp_path: Path):
 
 
 async def test_apply_is_deferred_until_the_target_confirms(tmp_path: Path):
-    agent = Agent(tmp_path, takes_over=True, answer_seconds=0.0)
+    agent = Agent(tmp_path, takes_over=True, response_timeout_seconds=0.0)
     agent.handover.progress = HandoverProgress(ready="p")
     outcome = await agent.handover.apply("7")
-    assert outcome == Deferred("the job has not confirmed yet that it takes over", 1.0)
+    assert outcome == Deferred("the job has not confirmed the takeover yet", 1.0)
 
 
 async def test_pause_and_resume_apply_only_to_their_own_migration(tmp_path: Path):
     agent = Agent(tmp_path)
-    over = [Rejected("HANDOVER_MOVE_OVER", f"move {move} of this job is over") for move in (1, 2)]
+    over = [Rejected("HANDOVER_MOVE_OVER", f"move {move} of this job has already ended") for move in (1, 2)]
     async with agent.source() as job:
         await agent.handover.resume(1)
         assert await agent.handover.pause(1, "") == over[0]
@@ -183,11 +183,11 @@ async def test_pause_and_resume_apply_only_to_their_own_migration(tmp_path: Path
 
 async def test_a_late_response_is_not_attributed_to_the_next_migration(tmp_path: Path):
     """A slow job responds to the first pause while the second is in effect."""
-    agent = Agent(tmp_path, answer_seconds=0.0)
+    agent = Agent(tmp_path, response_timeout_seconds=0.0)
     async with agent.source() as job:
         await agent.handover.pause(1, "")
         assert await job.receive() == {"type": "pause", "move": 1, "payload": ""}
-        agent.handover._answer_seconds = 60.0
+        agent.handover._response_timeout_seconds = 60.0
         outcomes: list[Outcome] = []
 
         async def pause_again() -> None:
@@ -207,7 +207,7 @@ async def test_a_late_response_is_not_attributed_to_the_next_migration(tmp_path:
 
 
 async def test_a_pause_is_rejected_if_the_job_never_connected(tmp_path: Path):
-    agent = Agent(tmp_path, answer_seconds=0.0)
+    agent = Agent(tmp_path, response_timeout_seconds=0.0)
     reason = f"the job cannot hand over: it has not connected to its RM_JOB_SOCKET; {OVERLAP}"
     async with agent.serving():
         assert await agent.handover.pause(1, "") == Rejected("HANDOVER_NOT_CONNECTED", reason)
@@ -215,12 +215,15 @@ async def test_a_pause_is_rejected_if_the_job_never_connected(tmp_path: Path):
 
 
 async def test_a_job_resumes_after_the_pause_times_out(tmp_path: Path):
-    agent = Agent(tmp_path, answer_seconds=0.0)
+    agent = Agent(tmp_path, response_timeout_seconds=0.0)
     async with agent.source() as job:
         outcome = await agent.handover.pause(1, "")
         assert outcome == Rejected(
             "HANDOVER_NO_ANSWER",
-            f"the job has not stopped its output within 0 s and goes on: let it answer `pause` sooner, or {OVERLAP}",
+            (
+                "the job did not pause its output within 0 s and was resumed: "
+                f"make it respond to `pause` sooner, or {OVERLAP}"
+            ),
         )
         assert (await job.exchange({"type": "paused", "position": "7"}))["type"] == "pause"
         assert await job.receive() == {"type": "start"}
@@ -229,17 +232,17 @@ async def test_a_job_resumes_after_the_pause_times_out(tmp_path: Path):
 @pytest.mark.parametrize(
     ("line", "fault"),
     [
-        (b"paused", 'not a line of JSON: "paused"'),
-        (b"\xff", 'not a line of JSON: "\\ufffd"'),
-        (b"[" * 100_000, f'not a line of JSON: "{"[" * 39}…'),
+        (b"paused", 'the line is not valid JSON: "paused"'),
+        (b"\xff", 'the line is not valid JSON: "\\ufffd"'),
+        (b"[" * 100_000, f'the line is not valid JSON: "{"[" * 39}…'),
         (b"[1]", "expected an object with a type, got [1]"),
         (b"{}", 'type: expected "paused", got null'),
         (b'{"type": "ready"}', 'type: expected "paused", got "ready"'),
-        (b'{"type": "paused"}', "position: expected a text in quotes, got null"),
-        (b'{"type": "paused", "position": 7}', "position: expected a text in quotes, got 7"),
-        (b'{"type": "paused", "position": "\\ud800"}', "position: half of a surrogate pair is not a character"),
+        (b'{"type": "paused"}', "position: expected a string, got null"),
+        (b'{"type": "paused", "position": 7}', "position: expected a string, got 7"),
+        (b'{"type": "paused", "position": "\\ud800"}', "position: must not contain an unpaired surrogate"),
         (b'{"type": "paused", "position": "\\u0000"}', "position: must not contain a null character"),
-        (b'{"type": "paused", "position": "%s"}' % (b"x" * 65537), "position: at most 65536 bytes, got 65537"),
+        (b'{"type": "paused", "position": "%s"}' % (b"x" * 65537), "position: must be at most 65536 bytes, got 65537"),
         (b"x" * (MAX_LINE_BYTES + 1), f"the line is longer than {MAX_LINE_BYTES} bytes"),
     ],
     ids=lambda value: str(value[:24]),
@@ -250,7 +253,7 @@ async def test_an_invalid_response_is_rejected_with_the_reason_and_ends_the_paus
     agent = Agent(tmp_path)
     async with agent.source() as job:
         outcome, _ = await run_with_reply(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
-        reason = f"the job answered `pause` with an invalid line and goes on: {fault}"
+        reason = f"the job sent an invalid response to `pause` and was resumed: {fault}"
         assert outcome == Rejected("HANDOVER_INVALID_ANSWER", reason)
         assert await job.receive() == {"type": "error", "message": fault}
         assert await job.receive() == {"type": "start"}
@@ -269,7 +272,7 @@ async def test_a_job_is_disconnected_after_too_many_unsolicited_messages(tmp_pat
     async with agent.source() as job:
         for _ in range(MAX_INVALID_LINES):
             await job.send({"type": "paused"})
-            error = {"type": "error", "message": 'type: expected no answer now, got "paused"'}
+            error = {"type": "error", "message": 'type: no response is expected, got "paused"'}
             assert await job.receive() == error
         await job.send({"type": "paused"})
         with pytest.raises(anyio.IncompleteRead):

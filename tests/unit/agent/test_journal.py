@@ -99,12 +99,12 @@ def limited_free_space(path: Path, count: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-@pytest.mark.parametrize("room", [0, 1, 40])
-def test_a_full_disk_leaves_no_partial_line(tmp_path: Path, room: int):
+@pytest.mark.parametrize("free_bytes", [0, 1, 40])
+def test_a_full_disk_leaves_no_partial_line(tmp_path: Path, free_bytes: int):
     """A failed write is not recorded as accepted, and does not corrupt later lines."""
     path = tmp_path / "journal"
     journal = Journal(path)
-    with limited_free_space(path, room), pytest.raises(OSError, match=r"No space left|File too large"):
+    with limited_free_space(path, free_bytes), pytest.raises(OSError, match=r"No space left|File too large"):
         journal.record_command("e1", "start", "f1", "i1")
     assert journal.find("e1") is None
     journal.record_command("e2", "start", "f2", "i2")

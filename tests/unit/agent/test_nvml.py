@@ -115,7 +115,7 @@ def test_a_gpu_in_mig_mode_without_partitions_is_not_bookable(machine: Machine) 
     ("line", "reason"),
     [
         ("lost 1", "GPU is lost"),
-        ("action 1 4", "the driver asks for a reset of the GPU once its jobs have ended"),
+        ("action 1 4", "the driver requires a GPU reset after its jobs have exited"),
         ("rows 1", "a faulty memory row could not be remapped"),
         ("xid 1 79", "Xid 79"),
     ],
@@ -149,7 +149,7 @@ def test_the_drivers_recovery_action_overrides_past_errors(machine: Machine) -> 
     machine.open()
     machine.query()
     machine.has(*FOUR_GPUS, "xid 1 95", "xid 2 95", "action 1 1", "action 2 0")
-    assert machine.query()["sick"] == {"GPU-1": "the driver asks for a reset of the GPU"}
+    assert machine.query()["sick"] == {"GPU-1": "the driver requires a GPU reset"}
     machine.has(*FOUR_GPUS, "action 1 0", "action 2 0")
     assert machine.query()["sick"] == {}
 

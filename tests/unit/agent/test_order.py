@@ -57,10 +57,10 @@ def test_jobs_in_different_projects_have_different_directories(project: str, dir
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
-        (lambda s: s.ClearField("command"), "command: expected a non-empty list of texts"),
-        (lambda s: s.command.__setitem__(0, ""), "command: expected a non-empty list of texts"),
+        (lambda s: s.ClearField("command"), "command: expected a non-empty list of strings"),
+        (lambda s: s.command.__setitem__(0, ""), "command: expected a non-empty list of strings"),
         (lambda s: s.command.append("a\0b"), "command: must not contain a null character"),
         (lambda s: setattr(s, "job", "../x"), "job: '../x' is not BUNDLE.ROLE.JOB"),
         (lambda s: setattr(s, "project", "../x"), "project: expected lower-case letters"),
@@ -69,19 +69,19 @@ def test_jobs_in_different_projects_have_different_directories(project: str, dir
         (lambda s: s.ports.append("0/tcp"), 'ports: "0/tcp" is not PORT/tcp'),
         (lambda s: s.ports.append("65536/tcp"), 'ports: "65536/tcp" is not PORT/tcp'),
         (lambda s: s.ports.append("80"), 'ports: "80" is not PORT/tcp'),
-        (lambda s: setattr(s, "memory_mib", -1), "amounts and the attempt cannot be negative"),
-        (lambda s: setattr(s, "stop_grace_seconds", float("nan")), "stopGraceSeconds: expected seconds"),
+        (lambda s: setattr(s, "memory_mib", -1), "resource requests and the attempt number must not be negative"),
+        (lambda s: setattr(s, "stop_grace_seconds", float("nan")), "stopGraceSeconds: expected a number of seconds"),
         (lambda s: setattr(s, "on_disconnect", "pray"), 'onDisconnect: "pray" is not one of replace, stop, hold'),
-        (lambda s: setattr(s, "run_as", "root"), "runAs: this node runs jobs as its own user only"),
+        (lambda s: setattr(s, "run_as", "root"), "runAs: this node can only run jobs as the agent's user"),
         (lambda s: s.liveness.SetInParent(), "probe: expected one of exec, tcp (a port), http"),
         (lambda s: setattr(s.readiness, "tcp", 70000), "probe: expected one of exec, tcp (a port), http"),
         (lambda s: setattr(s.readiness, "http", "file:///etc/passwd"), "probe: expected one of exec, tcp"),
         (lambda s: setattr(s.readiness, "period_seconds", -1), "probe: periodSeconds"),
     ],
 )
-def test_an_invalid_start_request_is_rejected_with_the_field_name(change: Callable[[wire.Start], None], words: str):
+def test_an_invalid_start_request_is_rejected_with_the_field_name(change: Callable[[wire.Start], None], message: str):
     start = a_start()
     change(start)
     with pytest.raises(InvalidSpec) as raised:
         from_wire(start)
-    assert str(raised.value).startswith(words)
+    assert str(raised.value).startswith(message)

@@ -29,17 +29,17 @@ def simulate_reconnects(outage_seconds: float, seed: int) -> list[float]:
 
 
 @pytest.mark.req("S17")
-@pytest.mark.parametrize("away", [20.0, 30.0, 47.3, 60.0, 90.0, 600.0])
-def test_reconnects_are_spread_evenly_after_an_outage(away):
-    delays = sorted(simulate_reconnects(away, seed=7))
+@pytest.mark.parametrize("downtime_seconds", [20.0, 30.0, 47.3, 60.0, 90.0, 600.0])
+def test_reconnects_are_spread_evenly_after_an_outage(downtime_seconds):
+    delays = sorted(simulate_reconnects(downtime_seconds, seed=7))
     peak = max(sum(start <= at < start + 1 for at in delays) for start in (0.0, *delays))
     assert peak <= 0.15 * AGENTS
     assert delays[-1] <= RETRY_INTERVAL_SECONDS
 
 
-@pytest.mark.parametrize("away", [0.1, 1.0, 2.5, 4.0])
-def test_agents_reconnect_within_a_second_of_a_quick_server_restart(away):
-    assert max(simulate_reconnects(away, seed=7)) <= 1.0
+@pytest.mark.parametrize("downtime_seconds", [0.1, 1.0, 2.5, 4.0])
+def test_agents_reconnect_within_a_second_of_a_quick_server_restart(downtime_seconds):
+    assert max(simulate_reconnects(downtime_seconds, seed=7)) <= 1.0
 
 
 @pytest.mark.parametrize("interval", [5.0, 1 / 3])

@@ -88,7 +88,7 @@ def test_cpu_lists_are_formatted_with_ranges() -> None:
 @pytest.mark.parametrize("cpus", ["all", "1,", "-1", "0\n"])
 def test_the_server_rejects_an_invalid_cpu_list(cpus: str) -> None:
     message = instance_to_wire(Instance("u1", "i1", "primary", "node-a", 1, "running", cpus=cpus))
-    with pytest.raises(ValueError, match=r"instance\.cpus: .* is not a list of CPUs"):
+    with pytest.raises(ValueError, match=r"instance\.cpus: .* is not a CPU list"):
         instance_from_wire(message, "node-a", now=0)
 
 

@@ -51,7 +51,9 @@ class Server6(HTTPServer):
 async def test_a_probe_leaves_no_process_behind(tmp_path: Path, start: str, code: int) -> None:
     target = ProbeTarget(tmp_path, {"PATH": os.defpath}, "127.0.0.1", 0)
     script = f"{start}\nuntil [ -e pid ]; do :; done; exit {code}"
-    assert await run_probe(Probe(exec=("sh", "-c", script)), target) == (f"sh exited with {code}" if code else None)
+    assert await run_probe(Probe(exec=("sh", "-c", script)), target) == (
+        f"sh exited with code {code}" if code else None
+    )
     with anyio.fail_after(60):
         await gone(int((tmp_path / "pid").read_text()))
 

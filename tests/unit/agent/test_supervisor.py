@@ -161,7 +161,7 @@ async def test_a_new_job_waits_for_a_deleted_job_with_the_same_name_to_stop(tmp_
         await node.supervisor.start(old, {})
         assert node.supervisor.list_job_directories() == [("default", JOB, "old")]
         waiting = await node.supervisor.start(touching("new"), {})
-        assert waiting == Deferred("a deleted job of the same name is still stopping", 1.0)
+        assert waiting == Deferred("a deleted job with the same name is still stopping", 1.0)
         await node.exit_of(old.instance)
         await node.run(touching("new"))
         assert node.files == ["new1"]

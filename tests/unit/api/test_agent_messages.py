@@ -82,28 +82,31 @@ def test_a_utilization_cap_outside_its_range_is_read_as_one(cap: float, read: fl
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("data", [b"\xff\xff", b"\x0a\x05ab", b"\x0a\x04\x0a\x02\xff\xfe"])
 def test_undecodable_bytes_are_rejected(data: bytes):
-    with pytest.raises(Malformed, match=r"^not a message"):
+    with pytest.raises(Malformed, match=r"^not a valid rmctl\.agent\.v1 message"):
         parse_message(data)
 
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("data", [b"", wire.Up().SerializeToString(), b"\xfa\x7f\x01x"])
 def test_an_empty_or_unknown_message_is_rejected(data: bytes):
-    with pytest.raises(Malformed, match=r"^message: of a type that"):
+    with pytest.raises(Malformed, match=r"^message: unknown message type"):
         parse_message(data)
 
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "expected_error"),
     [
         (lambda h: setattr(h, "node", "Node A"), "hello.node: expected lower-case letters"),
         (lambda h: setattr(h, "node", ""), "hello.node: expected lower-case letters"),
-        (lambda h: setattr(h.inventory, "capacity_milli", 0), "hello.inventory: capacity must be above 0"),
-        (lambda h: h.ClearField("inventory"), "hello.inventory: capacity must be above 0"),
+        (lambda h: setattr(h.inventory, "capacity_milli", 0), "hello.inventory: capacity must be greater than 0"),
+        (lambda h: h.ClearField("inventory"), "hello.inventory: capacity must be greater than 0"),
         (lambda h: h.inventory.capabilities.append("a b"), "hello.inventory.capabilities: expected lower-case letters"),
         (lambda h: h.inventory.labels.update({"a b": "c"}), "hello.inventory.labels: 'a b': expected [PREFIX/]NAME"),
-        (lambda h: h.inventory.labels.update({"k": "x" * 300}), "hello.inventory.labels: 'k': at most 63 characters"),
+        (
+            lambda h: h.inventory.labels.update({"k": "x" * 300}),
+            "hello.inventory.labels: 'k': must be at most 63 characters",
+        ),
         (
             lambda h: h.inventory.devices.add(id="a,b", **{"class": "gpu"}),
             "hello.inventory.devices.id: 'a,b' is not 1 to 253",
@@ -113,19 +116,19 @@ def test_an_empty_or_unknown_message_is_rejected(data: bytes):
             "hello.inventory.devices.class: 'g p' is not 1 to 63",
         ),
         (lambda h: h.inventory.labels.update({str(n): "" for n in range(65)}), "hello.inventory: at most 64"),
-        (lambda h: setattr(h.instances[0], "state", 99), "hello.instance.state: 99 is not a state"),
-        (lambda h: setattr(h.instances[0], "state", 0), "hello.instance.state: 0 is not a state"),
+        (lambda h: setattr(h.instances[0], "state", 99), "hello.instance.state: unknown value 99"),
+        (lambda h: setattr(h.instances[0], "state", 0), "hello.instance.state: unknown value 0"),
         (lambda h: setattr(h.instances[0], "job_uid", ""), "hello.instance.job_uid: required"),
         (lambda h: setattr(h.instances[0], "at", float("nan")), "hello.instance.at: expected a finite number"),
         (lambda h: setattr(h.instances[0], "at", float("inf")), "hello.instance.at: expected a finite number"),
     ],
 )
-def test_an_invalid_hello_is_rejected_with_the_field_name(change: Callable[[wire.Hello], Any], words: str):
+def test_an_invalid_hello_is_rejected_with_the_field_name(change: Callable[[wire.Hello], Any], expected_error: str):
     message = a_hello()
     change(message)
     with pytest.raises(Malformed) as raised:
         hello_of(message, NOW)
-    assert str(raised.value).startswith(words)
+    assert str(raised.value).startswith(expected_error)
 
 
 def test_a_report_sequence_number_must_be_positive():
@@ -142,7 +145,7 @@ def test_a_log_tail_is_limited_to_64_kib():
 
 
 @pytest.mark.parametrize(
-    ("message", "answer"),
+    ("message", "expected"),
     [
         (wire.Result(outcome=wire.Result.APPLIED, pid=7), Applied("ref", {"pid": 7})),
         (wire.Result(outcome=wire.Result.APPLIED, position="7"), Applied("7")),
@@ -152,8 +155,8 @@ def test_a_log_tail_is_limited_to_64_kib():
         (wire.Result(outcome=wire.Result.DEFERRED, detail="d"), Deferred("d", 1.0)),
     ],
 )
-def test_a_result_message_is_parsed_into_an_effect_result(message: wire.Result, answer: object):
-    assert parse_result(message, "ref") == answer
+def test_a_result_message_is_parsed_into_an_effect_result(message: wire.Result, expected: object):
+    assert parse_result(message, "ref") == expected
 
 
 @pytest.mark.req("B105")
@@ -249,17 +252,17 @@ def test_stop_and_forget_commands_identify_their_target():
 
 
 @pytest.mark.parametrize(
-    ("driver", "words"),
+    ("driver", "expected_error"),
     [
         (wire.Driver(id="Docker", version="1"), "hello.inventory.drivers: "),
         (wire.Driver(id="docker", kinds=["image"] * 64), "hello.inventory.drivers: at most 64"),
         (wire.Driver(id="docker", kinds=["a/b"]), "hello.inventory.drivers: "),
     ],
 )
-def test_driver_names_must_be_valid_labels(driver: wire.Driver, words: str):
+def test_driver_names_must_be_valid_labels(driver: wire.Driver, expected_error: str):
     hello = a_hello()
     hello.inventory.drivers.append(driver)
-    with pytest.raises(Malformed, match=f"^{words}"):
+    with pytest.raises(Malformed, match=f"^{expected_error}"):
         hello_of(hello, NOW)
 
 

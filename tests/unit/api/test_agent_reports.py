@@ -90,7 +90,11 @@ class EnqueuedKeys:
 
     def __init__(self, store: Store) -> None:
         self._enqueued: set[Ref] = set()
-        store.subscribe(lambda notes: self._enqueued.update(note.ref for note in notifications_of(notes, KeyDue)))
+        store.subscribe(
+            lambda notifications: self._enqueued.update(
+                notification.ref for notification in notifications_of(notifications, KeyDue)
+            )
+        )
 
     def since(self) -> set[Ref]:
         keys = set(self._enqueued)
@@ -99,7 +103,7 @@ class EnqueuedKeys:
 
 
 @pytest.fixture
-def wakes(store: Store) -> EnqueuedKeys:
+def enqueued_keys(store: Store) -> EnqueuedKeys:
     return EnqueuedKeys(store)
 
 
@@ -161,7 +165,7 @@ def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, fact
     ((type_, message),) = warnings(store)
     assert type_ == "NodeAddressKept"
     assert message.startswith(
-        "the agent reports the address 10.0.0.1, but the node joined with 127.0.0.11 and keeps it"
+        "the agent reports the address 10.0.0.1, but the node keeps the address that it joined with, 127.0.0.11"
     )
 
 
@@ -202,21 +206,21 @@ def test_another_nodes_token_or_credential_is_rejected(facts: UnbatchedFacts):
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "expected_error"),
     [
         ({"pool": "other"}, "this join token is for pool local, not other"),
         ({"credential": "short"}, "the credential is too short: it needs at least 40 characters"),
     ],
 )
-def test_a_rejected_join_leaves_the_token_valid(facts: UnbatchedFacts, fields: dict[str, str], words: str):
-    assert facts.hello(a_hello(**fields)) == PermissionDenied(words)
+def test_a_rejected_join_leaves_the_token_valid(facts: UnbatchedFacts, fields: dict[str, str], expected_error: str):
+    assert facts.hello(a_hello(**fields)) == PermissionDenied(expected_error)
     assert isinstance(facts.hello(a_hello()), Welcomed)
 
 
 def test_joining_a_missing_pool_is_rejected(store: Store, facts: UnbatchedFacts):
     store.write(lambda tx: node_credentials.issue_join(tx, "u" * 43, "node-b"))
     hello = a_hello(node="node-b", join_token="u" * 43, credential="e" * 43)
-    assert facts.hello(hello) == PermissionDenied("pool default does not exist")
+    assert facts.hello(hello) == PermissionDenied('pool "default" not found')
     assert facts.hello(replace(hello, pool="local")) == Welcomed(fence_seconds=40.0)
 
 
@@ -264,15 +268,15 @@ def test_each_hello_replaces_the_driver_labels_of_the_node(store: Store, facts: 
 
 
 def test_a_report_enqueues_the_job_and_an_exit_also_enqueues_the_node(
-    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys
+    store: Store, facts: UnbatchedFacts, enqueued_keys: EnqueuedKeys
 ):
     facts.hello(a_hello())
     uid = a_job(store)
-    wakes.since()
+    enqueued_keys.since()
     facts.report("node-a", 1, an_instance(uid))
-    assert (stored(store, uid), wakes.since()) == ([an_instance(uid)], {JOB})
+    assert (stored(store, uid), enqueued_keys.since()) == ([an_instance(uid)], {JOB})
     facts.report("node-a", 2, an_instance(uid, "exited", code=1))
-    assert wakes.since() == {JOB, NODE}
+    assert enqueued_keys.since() == {JOB, NODE}
 
 
 @pytest.mark.req("B107")
@@ -309,17 +313,17 @@ def test_a_node_reports_only_its_own_instances(store: Store, facts: UnbatchedFac
         assert (nodes.list_instances(tx, uid=uid), nodes.list_log_tails(tx, uid)) == ((an_instance(uid),), ())
 
 
-@pytest.mark.parametrize(("boot", "reason"), [("boot-1", "lost with its agent's memory"), ("boot-2", "node restarted")])
+@pytest.mark.parametrize(("boot", "reason"), [("boot-1", "lost with the agent's state"), ("boot-2", "node restarted")])
 def test_an_instance_that_is_missing_from_a_hello_has_exited(
-    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys, boot: str, reason: str
+    store: Store, facts: UnbatchedFacts, enqueued_keys: EnqueuedKeys, boot: str, reason: str
 ):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
-    wakes.since()
+    enqueued_keys.since()
     facts.hello(a_hello(boot_id=boot, report_seq=1))
     assert stored(store, uid) == [an_instance(uid, "exited", reason=reason, cause="nodeLost")]
-    assert JOB in wakes.since()
+    assert JOB in enqueued_keys.since()
 
 
 def test_a_hello_updates_the_instances_that_it_names(store: Store, facts: UnbatchedFacts):
@@ -350,54 +354,54 @@ def test_orphaned_and_replaced_instances_are_superseded(store: Store, facts: Unb
 
 @pytest.mark.req("F219")
 def test_an_image_report_enqueues_the_node_and_retries_pending_pulls(
-    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys
+    store: Store, facts: UnbatchedFacts, enqueued_keys: EnqueuedKeys
 ):
     facts.hello(a_hello(inventory=replace(INVENTORY, images=("a:1",))))
     pull = Effect("PullImage", "pull/1/b:1", "agents", {"image": "b:1"}, "node-a")
     store.write(lambda tx: effects.record(tx, resources.get(tx, NODE), pull))
     [claim] = store.write(lambda tx: effects.claim(tx, "agents", limit=9, token=lambda: "t"))
     store.write(lambda tx: effects.record_result(tx, claim, Deferred("pulling b:1", 10.0)))
-    wakes.since()
+    enqueued_keys.since()
     facts.images("node-a", ("a:1", "b:1"))
     with store.read() as tx:
         node_facts, due = nodes.facts(tx, "node-a"), effects.next_due(tx, "agents")
         assert node_facts is not None
         assert (node_facts.inventory.images, node_facts.inventory.zone, due) == (("a:1", "b:1"), "zone-a", tx.now)
         messages = [event.message for event in events.list_for(tx, NODE) if event.type == "ImagePulled"]
-    assert (messages, wakes.since()) == (["has b:1"], {NODE})
+    assert (messages, enqueued_keys.since()) == (["pulled b:1"], {NODE})
 
 
 @pytest.mark.req("B107")
 def test_a_heartbeat_uses_server_time_and_enqueues_only_an_unresponsive_node(
-    store: Store, facts: UnbatchedFacts, clock: FakeClock, wakes: EnqueuedKeys
+    store: Store, facts: UnbatchedFacts, clock: FakeClock, enqueued_keys: EnqueuedKeys
 ):
     facts.hello(a_hello())
-    wakes.since()
+    enqueued_keys.since()
     clock.time += 5
     facts.heartbeats(["node-a"])
     with store.read() as tx:
         node_facts = nodes.facts(tx, "node-a")
     assert node_facts is not None
-    assert (node_facts.last_heartbeat, wakes.since()) == (clock.time, set())
+    assert (node_facts.last_heartbeat, enqueued_keys.since()) == (clock.time, set())
 
-    def fall_silent(tx: Tx) -> None:
+    def mark_unresponsive(tx: Tx) -> None:
         node = resources.get(tx, NODE)
         resources.replace_status(tx, node, node.status.model_copy(update={"phase": "silent"}))
 
-    store.write(fall_silent)
-    wakes.since()
+    store.write(mark_unresponsive)
+    enqueued_keys.since()
     facts.heartbeats(["node-a"])
-    assert wakes.since() == {NODE}
+    assert enqueued_keys.since() == {NODE}
 
 
-def test_a_disconnect_is_stored_and_enqueues_the_node(store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys):
+def test_a_disconnect_is_stored_and_enqueues_the_node(store: Store, facts: UnbatchedFacts, enqueued_keys: EnqueuedKeys):
     facts.hello(a_hello())
-    wakes.since()
+    enqueued_keys.since()
     facts.disconnected("node-a")
     with store.read() as tx:
         node_facts = nodes.facts(tx, "node-a")
     assert node_facts is not None
-    assert (node_facts.connected, wakes.since()) == (False, {NODE})
+    assert (node_facts.connected, enqueued_keys.since()) == (False, {NODE})
 
 
 def test_a_node_fences_itself_twenty_seconds_before_it_is_declared_lost(store: Store, facts: UnbatchedFacts):
@@ -407,17 +411,17 @@ def test_a_node_fences_itself_twenty_seconds_before_it_is_declared_lost(store: S
 
 
 @pytest.mark.parametrize(
-    ("silent", "lost", "fence", "beat"), [(15, 60, 40, 5), (4, 8, 4, 4 / 3), (15, 25, 5, 5 / 3), (1, 21, 1, 1 / 3)]
+    ("silent", "lost", "fence", "heartbeat"), [(15, 60, 40, 5), (4, 8, 4, 4 / 3), (15, 25, 5, 5 / 3), (1, 21, 1, 1 / 3)]
 )
 def test_three_heartbeats_fit_within_the_pools_timeouts(
-    store: Store, facts: UnbatchedFacts, silent: float, lost: float, fence: float, beat: float
+    store: Store, facts: UnbatchedFacts, silent: float, lost: float, fence: float, heartbeat: float
 ):
     """Otherwise a healthy node would be marked unresponsive between heartbeats, or would stop its own jobs."""
     limits = {"disconnect": {"silentSeconds": silent, "lostSeconds": lost}}
     store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(**limits)))
     welcome = facts.hello(a_hello())
     assert isinstance(welcome, Welcomed)
-    assert (welcome.fence_seconds, welcome.heartbeat_seconds) == pytest.approx((fence, beat))
+    assert (welcome.fence_seconds, welcome.heartbeat_seconds) == pytest.approx((fence, heartbeat))
 
 
 def test_the_response_to_a_report_stops_an_instance_without_an_allocation(store: Store, facts: UnbatchedFacts):
@@ -432,15 +436,15 @@ def test_the_response_to_a_report_stops_an_instance_without_an_allocation(store:
 
 
 def test_a_hello_enqueues_the_job_of_an_instance_without_an_allocation(
-    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys
+    store: Store, facts: UnbatchedFacts, enqueued_keys: EnqueuedKeys
 ):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
     store.write(lambda tx: ledger.release(tx, ledger.list_allocations(tx, uid=uid)[0].id))
-    wakes.since()
+    enqueued_keys.since()
     welcome = facts.hello(a_hello(instances=(an_instance(uid),), report_seq=1))
-    assert (welcome.superseded, JOB in wakes.since()) == (("i1",), True)
+    assert (welcome.superseded, JOB in enqueued_keys.since()) == (("i1",), True)
 
 
 def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store: Store, facts: UnbatchedFacts):
@@ -513,7 +517,7 @@ def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: Unbatc
 
 
 @pytest.mark.parametrize(
-    ("seen", "answer"),
+    ("seen", "result_type"),
     [
         (None, Welcomed),
         (Epoch("ours", 5), Welcomed),
@@ -524,7 +528,7 @@ def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: Unbatc
     ],
 )
 def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
-    store: Store, facts: UnbatchedFacts, seen: Epoch | None, answer: type
+    store: Store, facts: UnbatchedFacts, seen: Epoch | None, result_type: type
 ):
     facts.epoch = Epoch("ours", 5)
     facts.hello(a_hello())
@@ -532,16 +536,16 @@ def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
     facts.report("node-a", 1, an_instance(uid))
     directories = (JobDirectory("default", JOB.name, uid), JobDirectory("default", "b.primary.later", "later"))
     response = facts.hello(a_hello(epoch=seen, kept=directories))
-    assert isinstance(response, answer)
-    assert [instance.state for instance in stored(store, uid)] == ["exited" if answer is Welcomed else "running"]
-    if answer is Restored:
+    assert isinstance(response, result_type)
+    assert [instance.state for instance in stored(store, uid)] == ["exited" if result_type is Welcomed else "running"]
+    if result_type is Restored:
         assert response == Restored(instances=("i1",), lost_jobs=("later",))
 
 
 @pytest.mark.parametrize(
     ("seen", "credential", "connected", "expected"),
     [
-        (Epoch("ours", 6), OWN, False, [("FAIL", "a restore has replaced this database")]),
+        (Epoch("ours", 6), OWN, False, [("FAIL", "this database was superseded by a restore")]),
         (Epoch("another", 0), "x" * 43, False, [("FAIL", "these agents belong to another database: node-a")]),
         (Epoch("another", 0), "x" * 43, True, []),
         (Epoch("ours", 6), "x" * 43, False, [("warn", "1 of 1 not connected: node-a")]),

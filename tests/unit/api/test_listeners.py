@@ -45,10 +45,10 @@ def test_listeners_use_tls_except_on_loopback(text, host, port, tls):
     ],
 )
 def test_invalid_addresses_are_rejected(text):
-    with pytest.raises(InvalidListenAddress, match="is not HOST:PORT with a port of 1 to 65535"):
+    with pytest.raises(InvalidListenAddress, match="expected HOST:PORT, with a port from 1 to 65535"):
         listener(text)
 
 
 def test_plain_http_is_allowed_only_on_loopback():
-    with pytest.raises(InvalidListenAddress, match="plain HTTP is allowed on loopback only"):
+    with pytest.raises(InvalidListenAddress, match="plain HTTP is only allowed on loopback"):
         listener("http://198.51.100.7:80")

@@ -75,7 +75,7 @@ def test_wire_notice_kinds_map_to_interruption_kinds(message: wire.Notice, docum
 
 @pytest.mark.parametrize(("field", "value"), [("deadline", -1.0), ("deadline", float("nan")), ("at", float("inf"))])
 def test_an_invalid_timestamp_is_rejected_with_the_field_name(field: str, value: float) -> None:
-    with pytest.raises(Malformed, match=rf"^notice\.{field}: must lie between"):
+    with pytest.raises(Malformed, match=rf"^notice\.{field}: must be between"):
         parse_notice(wire.Notice(kind="spotInterruption", **{field: value}))
 
 
@@ -87,7 +87,7 @@ def test_a_notice_cordons_its_node_in_the_same_transaction_and_is_audited_once(s
     assert stored(store).generation == 1
     with store.read() as tx:
         audited = [event for event in events.list_for(tx, REF) if event.type == "AuditAppended"]
-    assert [(event.message, event.count) for event in audited] == [("the agent of node-a reported an interruption", 1)]
+    assert [(event.message, event.count) for event in audited] == [("the agent on node-a reported an interruption", 1)]
 
 
 def test_a_notice_for_a_node_that_was_deleted_is_dropped(store: Store) -> None:

@@ -15,14 +15,14 @@ from rmctl.resources.records.agent_report import Instance
 class Stream:
     def __init__(self) -> None:
         self.failed = False
-        self.answers: list[tuple[int, str]] = []
+        self.results: list[tuple[int, str]] = []
 
-    def stored(self, seq: int, answer: ReportResult) -> None:
-        self.failed = self.failed or answer is not None
-        self.answers.append((seq, "" if answer is None else str(answer)))
+    def stored(self, seq: int, result: ReportResult) -> None:
+        self.failed = self.failed or result is not None
+        self.results.append((seq, "" if result is None else str(result)))
 
     def acknowledge(self) -> None:
-        self.answers.append((0, "acknowledged"))
+        self.results.append((0, "acknowledged"))
 
 
 def a_report(node: str, seq: int) -> Report:
@@ -60,7 +60,7 @@ def test_reports_that_arrive_during_a_write_share_the_next_one() -> None:
     rounds = [[(a, a_report("a", 1))], [(a, a_report("a", 2)), (b, a_report("b", 1)), (a, a_report("a", 3))]]
     writes = asyncio.run(write_in_turns(rounds, failing=a_report("none", 1)))
     assert writes == [["a 1"], ["a 2", "b 1", "a 3"]]
-    assert a.answers == [(1, ""), (0, "acknowledged"), (2, ""), (3, ""), (0, "acknowledged")]
+    assert a.results == [(1, ""), (0, "acknowledged"), (2, ""), (3, ""), (0, "acknowledged")]
 
 
 def test_a_failed_report_blocks_later_reports_from_the_same_stream() -> None:
@@ -69,5 +69,5 @@ def test_a_failed_report_blocks_later_reports_from_the_same_stream() -> None:
     rounds = [[(a, a_report("a", 1))], [(a, a_report("a", 2)), (b, a_report("b", 1))]]
     writes = asyncio.run(write_in_turns(rounds, failing=a_report("a", 1)))
     assert writes == [["a 1"], ["b 1"]]
-    assert [text for _, text in b.answers] == ["", "acknowledged"]
-    assert (2, "an earlier report could not be stored") in a.answers
+    assert [text for _, text in b.results] == ["", "acknowledged"]
+    assert (2, "an earlier report could not be stored") in a.results

@@ -20,9 +20,9 @@ HOME = Ref("bundle", "home", "default")
 PATH = f"{API}/namespaces/default/bundles/home"
 DB = a_job_entry("db", image="db:1", command=None, container={"volumes": {"/data": "data", "/log": "/var/log"}})
 NIGHTLY = a_job_entry("nightly", schedule={"cron": "0 3 * * *", "timeZone": "UTC"})
-LOST = "bundle/home: its volumes are deleted with it: data of home/primary/db; "
+LOST = "bundle/home: its volumes will also be deleted: data of home/primary/db; "
 LOST += "to keep them, use `rmctl stop home --now` instead"
-EMPTY = "bundle/home: begins with empty volumes: data of home/primary/db"
+EMPTY = "bundle/home: will start with empty volumes: data of home/primary/db"
 
 
 @pytest.fixture
@@ -139,6 +139,6 @@ def test_an_undo_does_not_restart_a_job_that_is_still_running_the_old_spec(serve
 
 def test_jobs_with_the_same_volume_name_get_one_warning_that_it_is_not_shared(served: ApiServer) -> None:
     dump = {**DB, "jobName": "dump"}
-    warning = "jobs db, dump each get their own volume named data; to share files, mount a directory of the node"
+    warning = "jobs db, dump each get their own volume named data; to share files, mount a host directory"
     assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {warning}"]
     assert warnings(served.apply(home(DB, dump, NIGHTLY))) == []

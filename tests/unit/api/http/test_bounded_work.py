@@ -171,7 +171,7 @@ def test_a_draft_reads_its_own_writes_like_a_real_transaction_and_stores_nothing
 
 
 def test_a_plan_that_exceeds_its_deadline_times_out(served, monkeypatch):
-    monkeypatch.setattr("rmctl.api.http.threads.DRAFT_SECONDS", -1.0)
+    monkeypatch.setattr("rmctl.api.http.threads.DRAFT_TIMEOUT_SECONDS", -1.0)
     response = served.client.post(f"{API}/plan", json={"documents": [a_document()]})
     assert (response.status_code, response.json()["reason"]) == (504, "Timeout")
 

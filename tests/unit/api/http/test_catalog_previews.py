@@ -36,7 +36,7 @@ def test_only_a_caller_who_may_apply_the_pool_causes_a_lookup() -> None:
         assert ("catalogs" in plan(served, "viewer").json(), looked_up) == (False, [])
         response = plan(served, "operator")
     assert ([catalog["tier"] for catalog in response.json()["catalogs"]], looked_up) == (["cloud"], ["cloud"])
-    assert "matches no instance type of aws in eu-central-1" in response.headers["warning"]
+    assert "matches no aws instance type in eu-central-1" in response.headers["warning"]
 
 
 def test_a_plan_does_not_wait_for_a_provider_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:

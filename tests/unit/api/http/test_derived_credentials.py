@@ -61,7 +61,7 @@ def test_links_sessions_and_join_tokens_are_revoked_with_their_parent(served, br
         assert served.client.delete(f"{API}/tokens/users/ana").is_success
     assert are_valid() == (False, False, False)
     response = browser.get(unused["path"])
-    cause = "the token or certificate that created it was replaced" if end == "replace" else "or was revoked"
+    cause = "the token or certificate that created it was replaced" if end == "replace" else "or has been revoked"
     assert (response.status_code, cause in response.text) == (401, True)
 
 

@@ -106,7 +106,7 @@ def drain_outcomes(previewed: Any) -> list[tuple[str | None, bool, str]]:
 def site(tmp_path: Path) -> Iterator[Site]:
     with serving(
         secrets=SecretFiles(tmp_path, lambda: "a-key-of-the-tests"),
-        foresee_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, site.fleet()),
+        preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, site.fleet()),
         copy_fleet=lambda: site.fleet().copy_view(),
         scratch=lambda tx, bundles, view: fleet_after(tx, bundles, site.fleet(), view),
         plan=lambda tx, bundle, traced, planned: preview(tx, bundle, site.fleet(), planned, traced=traced),
@@ -118,25 +118,25 @@ def site(tmp_path: Path) -> Iterator[Site]:
 def test_a_dry_run_reports_that_a_job_with_a_volume_cannot_move(site: Site) -> None:
     site.run(a_job_entry("db", image="db:1", container={"volumes": {"/var/db": "data"}}), "a", free="b")
     site.set_status("db", data_node="a")
-    reason = "is bound to a by its volume data; `rmctl stop w/primary/db --now` stops it and keeps the data"
+    reason = "is pinned to a by its volume data; run `rmctl stop w/primary/db --now` to stop it and keep the data"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
-    assert site.drain("a", **FORCE)["warnings"] == ["no job of w/db will be running: bound to a drained node"]
+    assert site.drain("a", **FORCE)["warnings"] == ["no job in w/db will be running: pinned to a drained node"]
 
 
 def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(site: Site) -> None:
     site.run(a_job_entry(count=2), "ab", free="c")
     assert site.drain("a", **FORCE)["warnings"] == []
     site.set_status("web-2", conditions=())
-    reason = "it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
+    reason = "it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed anyway"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     forced = site.drain("a", **FORCE)
     assert drain_outcomes(forced) == [("c", True, "")]
-    assert forced["warnings"] == ["no job of w/web will be ready while the last ready one moves"]
+    assert forced["warnings"] == ["no job in w/web will be ready while the last ready job is moving"]
 
 
 def test_forced_drains_and_interruptions_warn_about_unschedulable_entries(site: Site) -> None:
     site.run(a_job_entry(count=2), "ab")
-    outage = ["no job of w/web will be running: no other node fits"]
+    outage = ["no job in w/web will be running: no other node fits"]
     assert [site.drain("ab")["warnings"], site.drain("a", **FORCE)["warnings"]] == [[], []]
     assert site.drain("ab", **FORCE)["warnings"] == outage
     assert warnings(site.client.post(f"{API}/nodes/interrupt", json={"nodes": ["a", "b"]})) == outage
@@ -146,7 +146,7 @@ def test_evicting_all_jobs_of_an_entry_is_an_outage_even_with_free_capacity(site
     site.run(a_job_entry(count=2), "ab", free="cd")
     assert site.drain("ab", **FORCE)["warnings"] == []
     evicted = site.drain("ab", timeoutMs=0, **FORCE)
-    assert evicted["warnings"] == ["no job of w/web will be ready until one has restarted elsewhere"]
+    assert evicted["warnings"] == ["no job in w/web will be ready until a job has restarted elsewhere"]
 
 
 def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) -> None:
@@ -154,7 +154,8 @@ def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) 
     assert drain_outcomes(site.drain("a")) == [(None, True, "is running to completion; waiting up to 10m")]
     (job,) = site.drain("a", timeoutMs=5000, **FORCE)["jobs"]
     assert (
-        job["warning"] == "is running to completion: it is evicted if it is still running after 5s, and is not repeated"
+        job["warning"]
+        == "is running to completion: it will be evicted if it is still running after 5s, and will not be rerun"
     )
 
 
@@ -168,8 +169,8 @@ def test_a_dry_run_warns_about_reservations_that_remain(site: Site) -> None:
     site.served.store.write(reserve)
     assert site.drain("b")["warnings"] == [
         (
-            "reservation/night stays on b and keeps its capacity, unless it fits on another node; "
-            "`rmctl delete reservation/night` ends it"
+            "reservation/night stays on b and holds capacity unless it fits on another node; "
+            "run `rmctl delete reservation/night` to release it"
         )
     ]
 
@@ -181,8 +182,8 @@ def test_deleting_a_secret_warns_about_its_jobs_and_blocks_their_drain(site: Sit
     site.run(a_job_entry(secretEnv={name: {"secret": "s", "key": "k"} for name in "AB"}), "a", free="b")
     assert drain_outcomes(site.drain("a")) == [("b", True, "")]
     deleted = site.client.delete(f"{PROJECT}/secrets/{path}")
-    assert warnings(deleted) == ["job/w/primary/web cannot restart or move until `rmctl secret set s k`"]
-    reason = "cannot start again: secret s has no key k; set it with `rmctl secret set s k`"
+    assert warnings(deleted) == ["job/w/primary/web cannot restart or move until you run `rmctl secret set s k`"]
+    reason = "cannot restart: secret s has no key k; set it with `rmctl secret set s k`"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
 
 
@@ -210,7 +211,7 @@ def test_a_plan_warns_if_a_lower_count_leaves_no_ready_job(site: Site) -> None:
     site.set_status("web", conditions=())
     assert warnings(site.plan(a_job_entry(count=2))) == []
     assert warnings(site.plan(a_job_entry())) == [
-        "w/primary/web is not ready, and the lower count deletes the jobs that are: no job of w/web will be ready"
+        "w/primary/web is not ready, and lowering the count deletes the ready jobs: w/web will have no ready jobs"
     ]
 
 
@@ -243,7 +244,7 @@ def test_a_plan_warns_that_an_unschedulable_change_leaves_the_old_instance_runni
 def test_a_plan_warns_that_a_change_waits_for_the_current_run(site: Site) -> None:
     site.run(DUMP, "a")
     planned = site.plan({**DUMP, "env": {"V": "2"}})
-    assert warnings(planned) == ["w/primary/dump is running to completion, and would change only after that"]
+    assert warnings(planned) == ["w/primary/dump is running to completion, and would be updated only after it finishes"]
 
 
 def test_why_shows_a_deferral_and_the_permit_that_it_waits_for(site: Site) -> None:

@@ -89,13 +89,13 @@ def test_an_empty_pool_name_has_its_own_error_code():
 
 @pytest.mark.req("B28")
 def test_a_name_must_be_a_string():
-    assert validation_errors(a_document({"name": 5})) == ["metadata.name: expected text, got 5"]
+    assert validation_errors(a_document({"name": 5})) == ["metadata.name: expected a string, got 5"]
 
 
 @pytest.mark.req("B29")
 def test_a_name_is_at_most_63_characters():
     assert validation_errors(a_document({"name": "a" * 64})) == [
-        f'metadata.name: at most 63 characters, got "{"a" * 64}"'
+        f'metadata.name: must be at most 63 characters, got "{"a" * 64}"'
     ]
     assert read(a_document({"name": "a" * 63})).ref.name == "a" * 63
 
@@ -129,13 +129,15 @@ def test_a_name_is_a_dns_label(name):
 @pytest.mark.req("B41")
 def test_labels_have_limits():
     assert validation_errors(a_document({"labels": {f"k{n}": "" for n in range(65)}})) == [
-        "metadata.labels: at most 64 labels, got 65"
+        "metadata.labels: must have at most 64 labels, got 65"
     ]
-    assert validation_errors(a_document({"labels": {"x": "v" * 64}})) == ["metadata.labels.x: at most 63 characters"]
+    assert validation_errors(a_document({"labels": {"x": "v" * 64}})) == [
+        "metadata.labels.x: must be at most 63 characters"
+    ]
     assert validation_errors(a_document({"labels": {"x/": "v"}})) == [
-        "metadata.labels.x/: expected PREFIX/NAME, the name is missing"
+        "metadata.labels.x/: expected PREFIX/NAME, but the name is missing"
     ]
-    assert validation_errors(a_document({"labels": {"x": 1}})) == ["metadata.labels.x: expected text, got 1"]
+    assert validation_errors(a_document({"labels": {"x": 1}})) == ["metadata.labels.x: expected a string, got 1"]
     assert validation_errors(a_document({"labels": {"x": "\x1b[2J"}}))[0].startswith(
         "metadata.labels.x: expected letters, "
     )
@@ -144,13 +146,13 @@ def test_labels_have_limits():
 @pytest.mark.req("B37")
 def test_control_characters_are_escaped_in_errors():
     assert validation_errors(a_document({"labels": {"\x1b[2J": "v"}})) == [
-        "metadata.labels.\\x1b[2J: expected [PREFIX/]NAME of letters, digits, - _ and ."
+        "metadata.labels.\\x1b[2J: expected [PREFIX/]NAME consisting of letters, digits, - _ and ."
     ]
 
 
 def test_annotations_may_hold_256_kib():
     assert validation_errors(a_document({"annotations": {"a": "x" * 262144}})) == [
-        "metadata.annotations: at most 262144 bytes in all (256 KiB)"
+        "metadata.annotations: total size must be at most 262144 bytes (256 KiB)"
     ]
 
 
@@ -168,7 +170,7 @@ def test_unknown_fields_kinds_and_versions_are_reported_together():
 @pytest.mark.parametrize(
     ("kind", "places", "hint"),
     [
-        ("note", [], "custom kinds are known to the server only"),
+        ("note", [], "custom kinds can only be resolved by the server"),
         ("note", ["/a", "/b"], "a custom kind is defined by note.resource_manager.py in /a, /b"),
         ("note", list("abcde"), "a custom kind is defined by note.resource_manager.py in a, b, c or 2 more"),
         ("No/te", ["/a"], ""),
@@ -189,9 +191,11 @@ def test_an_unknown_kind_hints_at_where_a_custom_kind_is_defined(kind, places, h
 @pytest.mark.req("B48")
 def test_a_resource_version_must_be_a_string_of_digits(version):
     assert validation_errors(a_document({"resourceVersion": version})) == [
-        "metadata.resourceVersion: expected a string with a whole number"
+        "metadata.resourceVersion: expected a string containing an integer"
     ]
 
 
 def test_the_name_must_match_the_path():
-    assert validation_errors(a_document(), name="ch-2") == ['metadata.name: expected "ch-2" as in the path, got "ch-1"']
+    assert validation_errors(a_document(), name="ch-2") == [
+        'metadata.name: expected "ch-2" to match the URL path, got "ch-1"'
+    ]

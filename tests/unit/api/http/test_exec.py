@@ -20,15 +20,18 @@ def test_a_command_has_an_optional_timeout_and_input() -> None:
     [
         ([], "expected an object with command, timeoutSeconds, input"),
         ({"command": ["ls"], "shell": True}, "expected an object with command, timeoutSeconds, input"),
-        ({"command": "ls"}, "command: expected a non-empty list of texts"),
-        ({"command": []}, "command: expected a non-empty list of texts"),
-        ({"command": [""]}, "command: expected a program, and no null characters"),
-        ({"command": ["ls", "a\0b"]}, "command: expected a program, and no null characters"),
-        ({"command": ["x"] * 257}, "command: at most 256 texts and 65536 bytes"),
-        ({"command": ["ls"], "timeoutSeconds": 601}, "timeoutSeconds: expected a number above 0 and up to 600"),
+        ({"command": "ls"}, "command: expected a non-empty list of strings"),
+        ({"command": []}, "command: expected a non-empty list of strings"),
+        ({"command": [""]}, "command: must start with a program name and contain no null characters"),
+        ({"command": ["ls", "a\0b"]}, "command: must start with a program name and contain no null characters"),
+        ({"command": ["x"] * 257}, "command: must be at most 256 strings and 65536 bytes"),
+        (
+            {"command": ["ls"], "timeoutSeconds": 601},
+            "timeoutSeconds: expected a number greater than 0 and at most 600",
+        ),
         ({"command": ["ls"], "input": "?"}, "input: expected base64"),
         ({"command": ["ls"], "input": "ü"}, "input: expected base64"),
-        ({"command": ["cat"], "input": "AAAA" * (MAX_INPUT_BYTES // 3 + 1)}, "input: at most 1048576 bytes"),
+        ({"command": ["cat"], "input": "AAAA" * (MAX_INPUT_BYTES // 3 + 1)}, "input: must be at most 1048576 bytes"),
     ],
 )
 def test_an_invalid_command_is_rejected(body: Any, message: str) -> None:

@@ -146,7 +146,7 @@ def test_conflicting_dry_run_parameters_are_rejected(served):
     response = served.client.delete(f"{API}/namespaces/shop/bundles/web?dryRun=All&dryRun=")
     assert (response.status_code, response.json()["message"]) == (
         400,
-        "dryRun: given more than once, with different values",
+        "dryRun: specified more than once with conflicting values",
     )
 
 
@@ -229,7 +229,7 @@ RESERVATION = {"pool": "local", "amounts": {"vcpuMilli": 1000}, "preempts": True
     [
         (a_document(name="web", project="bank"), 'access project "bank"'),
         (a_document(name="web"), 'access project "default"'),
-        (a_document("pool", "local"), "access pool/local, which belongs to the whole fleet"),
+        (a_document("pool", "local"), "access pool/local, which is cluster-scoped"),
         (a_document("alert", "a", ALERT, project="shop"), "write an alert with `scope: all`"),
         (a_document("reservation", "r", RESERVATION, project="shop"), "write a reservation with `preempts: true`"),
     ],

@@ -21,16 +21,16 @@ def test_a_resolution_adopts_a_result_or_marks_it_absent() -> None:
     ("body", "message"),
     [
         ([], "expected an object, got a list"),
-        ({"id": "x", "absent": True, "reason": "r"}, "id: expected UID:KEY, as `rmctl get effects -o json` shows it"),
+        ({"id": "x", "absent": True, "reason": "r"}, "id: expected UID:KEY, as shown by `rmctl get effects -o json`"),
         ({"id": "u:k", "reason": "r"}, "expected either adopt: REF or absent: true"),
         ({"id": "u:k", "absent": True, "adopt": "x", "reason": "r"}, "expected either adopt: REF or absent: true"),
         ({"id": "u:k", "absent": "yes", "reason": "r"}, "expected either adopt: REF or absent: true"),
         ({"id": "u:k", "adopt": "a\nb", "reason": "r"}, "adopt: expected 1 to 1024 printable characters"),
         ({"id": "u:k", "absent": True}, "reason: required"),
-        ({"id": "u:k", "absent": True, "reason": "r" * 1025}, "reason: at most 1024 characters"),
+        ({"id": "u:k", "absent": True, "reason": "r" * 1025}, "reason: must be at most 1024 characters"),
         (
             {"id": "u:k", "absent": True, "reason": "r", "more": 1},
-            "unknown field more; the fields are id, adopt, absent, reason",
+            "unknown field more; valid fields: id, adopt, absent, reason",
         ),
     ],
 )

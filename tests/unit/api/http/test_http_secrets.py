@@ -17,12 +17,12 @@ def test_whitespace_in_a_value_is_preserved() -> None:
 @pytest.mark.parametrize(
     ("body", "code", "message"),
     [
-        ("hunter2", 400, 'expected {"value": TEXT}'),
-        ({"value": 7}, 400, 'expected {"value": TEXT}'),
-        ({"value": "hunter2", "key": "k"}, 400, 'expected {"value": TEXT}'),
+        ("hunter2", 400, 'expected {"value": STRING}'),
+        ({"value": 7}, 400, 'expected {"value": STRING}'),
+        ({"value": "hunter2", "key": "k"}, 400, 'expected {"value": STRING}'),
         ({"value": ""}, 422, "value: must not be empty"),
         ({"value": "hunter2\0"}, 422, "value: must not contain a null character"),
-        ({"value": "hunter2" * 10_000}, 422, "value: is 70000 bytes, limit is 65536"),
+        ({"value": "hunter2" * 10_000}, 422, "value: is 70000 bytes; the limit is 65536"),
     ],
 )
 def test_an_invalid_value_is_rejected_without_being_echoed(body: Any, code: int, message: str) -> None:

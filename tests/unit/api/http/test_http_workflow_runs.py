@@ -20,10 +20,10 @@ def test_a_valid_request_is_accepted() -> None:
         ([], "expected an object, got a list"),
         (
             {"run": "abc", "do": "cancel", "force": 1},
-            "unknown field force; the fields are run, do, value, absent, reason",
+            "unknown field force; valid fields: run, do, value, absent, reason",
         ),
         ({"run": "abc", "do": "stop"}, 'do: expected one of resume, cancel, fork, got "stop"'),
-        ({"run": 7, "do": "cancel"}, "run: expected the id of a run, got 7"),
+        ({"run": 7, "do": "cancel"}, "run: expected a run ID, got 7"),
         ({"run": "abc", "do": "resume", "absent": "yes"}, "absent: expected true or false"),
     ],
 )

@@ -21,19 +21,19 @@ def test_only_the_node_name_is_required() -> None:
     ("body", "errors"),
     [
         ({}, ["node: required"]),
-        ({"node": 7}, ["node: expected text"]),
+        ({"node": 7}, ["node: expected a string"]),
         (
             {"node": "a", "pool": "A b"},
-            ["pool: expected lower-case letters, digits and hyphens, with a letter or digit at both ends"],
+            ["pool: expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"],
         ),
         ({"node": "a", "labels": ["x"]}, ["labels: expected an object, got a list"]),
         ({"node": "a", "labels": {"x": 1}}, ["labels.x: is not a valid label"]),
         (
             {"node": "a", "labels": {"rmctl/x": "y"}},
-            ["labels.rmctl/x: labels that start with rmctl/ are the system's"],
+            ["labels.rmctl/x: the rmctl/ prefix is reserved for system labels"],
         ),
-        ({"node": "a", "ttlSeconds": 0}, ["ttlSeconds: expected a number above 0 and up to 604800"]),
-        ({"node": "a", "ttlSeconds": True}, ["ttlSeconds: expected a number above 0 and up to 604800"]),
+        ({"node": "a", "ttlSeconds": 0}, ["ttlSeconds: expected a number greater than 0 and at most 604800"]),
+        ({"node": "a", "ttlSeconds": True}, ["ttlSeconds: expected a number greater than 0 and at most 604800"]),
         ({"nodes": "a"}, ["unknown field nodes", "node: required"]),
     ],
 )

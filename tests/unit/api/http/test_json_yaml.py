@@ -16,20 +16,20 @@ def parse_error(body, reader=load_json):
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        (b"", "empty body"),
-        (b"  \n", "empty body"),
+        (b"", "the request body is empty"),
+        (b"  \n", "the request body is empty"),
         (b'{"kind":"Job"', "1:14: unexpected end of JSON"),
-        (b"{} {}", "1:4: data after the end of the document; a line of --- separates documents"),
-        (b'{"spec":{"replicas":NaN}}', "1:21: spec.replicas: NaN is not JSON"),
-        (b'{"spec":[-Infinity]}', "1:10: spec[0]: -Infinity is not JSON"),
+        (b"{} {}", "1:4: unexpected data after the document; separate documents with a --- line"),
+        (b'{"spec":{"replicas":NaN}}', "1:21: spec.replicas: NaN is not valid JSON"),
+        (b'{"spec":[-Infinity]}', "1:10: spec[0]: -Infinity is not valid JSON"),
         (b'{"a":1e400}', "1:6: a: number out of range"),
         (b'{"a":' + b"9" * 4301 + b"}", "1:6: a: integer outside the 64-bit range"),
         (b'{"a":9223372036854775808}', "1:6: a: integer outside the 64-bit range"),
         (b'{"x":{"a":1,"a":2}}', '1:13: x.a: duplicate key "a"'),
-        (b"[" * 1_000_000, "1:65: nesting deeper than 64"),
-        (b"[" * 990 + b"]" * 990, "1:65: nesting deeper than 64"),
-        (b'{"metadata":{"labels":{"x":"\\ud800"}}}', "1:28: metadata.labels.x: not valid Unicode text"),
-        (b'{"\xff\xfe":1}', "not UTF-8 at byte 2"),
+        (b"[" * 1_000_000, "1:65: nested more than 64 levels deep"),
+        (b"[" * 990 + b"]" * 990, "1:65: nested more than 64 levels deep"),
+        (b'{"metadata":{"labels":{"x":"\\ud800"}}}', "1:28: metadata.labels.x: invalid Unicode"),
+        (b'{"\xff\xfe":1}', "invalid UTF-8 at byte 2"),
         ('{"a":1}'.encode("utf-16"), "not UTF-8 (it looks like UTF-16)"),
     ],
 )
@@ -58,9 +58,9 @@ def test_yaml_is_parsed_with_the_1_2_core_schema():
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        (b"a: &a [x]\nb: *a\n", "2:4: b: aliases are not allowed; a text that starts with * must be in quotes"),
-        (b"[" * 3000, "1:65: nesting deeper than 64"),
-        (b"a: [" * 70, "1:129: nesting deeper than 64"),
+        (b"a: &a [x]\nb: *a\n", "2:4: b: aliases are not allowed; quote strings that start with *"),
+        (b"[" * 3000, "1:65: nested more than 64 levels deep"),
+        (b"a: [" * 70, "1:129: nested more than 64 levels deep"),
     ],
 )
 @pytest.mark.req("B25", "B27")

@@ -26,7 +26,7 @@ from tests.support.http_serving import API, ApiServer, a_document, serving
 
 TOKENS = {"limited": Caller("ana", "operator", frozenset({"shop"})), "full": Caller("ben")}
 REASON = "the vault leaks"
-PROGRESS = "0 of 17 jobs gone from n1"
+PROGRESS = "0 of 17 jobs moved off n1"
 SHOP = f"{API}/namespaces/shop"
 
 
@@ -162,5 +162,5 @@ def test_applying_a_bundle_whose_deletion_is_blocked_returns_the_cause_and_a_hin
     command = "rmctl node lost n1   # if it will not come back"
     for client, hint in ((served.client, command), (ana, f"ask a fleet administrator to run {command}")):
         status = client.post(f"{API}/batch", json=body).json()
-        assert status["message"].endswith(": job/stuck/primary/web cannot be stopped while node n1 is silent")
+        assert status["message"].endswith(": job/stuck/primary/web cannot be stopped while node n1 is not responding")
         assert (status["code"], status["details"]["hint"]) == (409, hint)

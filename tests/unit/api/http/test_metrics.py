@@ -24,7 +24,7 @@ ALLOCATION = Allocation("a", "u", JOB, "i", "local", "node-a", 1000)
 
 @pytest.mark.req("F340", "F341")
 @pytest.mark.parametrize(
-    ("note", "names"),
+    ("notification", "names"),
     [
         (Reserved(ALLOCATION), ("rm_placements_attempted_total",)),
         (Released(ALLOCATION), ()),
@@ -41,8 +41,8 @@ ALLOCATION = Allocation("a", "u", JOB, "i", "local", "node-a", 1000)
         (EffectFinished("StopJob", "rejected", "UNSUPPORTED"), ()),
     ],
 )
-def test_each_notification_increments_its_counters_once(note, names):
-    assert counter_names(note) == names
+def test_each_notification_increments_its_counters_once(notification, names):
+    assert counter_names(notification) == names
     assert set(names) <= set(COUNTERS)
 
 

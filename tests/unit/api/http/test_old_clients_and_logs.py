@@ -28,11 +28,15 @@ def a_job(served: ApiServer, name: str) -> tuple[str, str]:
     return served.store.write(lambda tx: resources.create(tx, ref, a_job_spec(name))).uid, f"{API}/jobs/{ref.name}/log"
 
 
-@pytest.mark.parametrize(("client", "told"), [("rmctl/0.1.0", "0.1.0"), ("rmctl/0.2.0", "0.2.0"), ("curl/8", "0.2.0")])
-def test_no_client_gets_a_version_header_that_it_would_reject(served: ApiServer, client: str, told: str) -> None:
+@pytest.mark.parametrize(
+    ("client", "header_version"), [("rmctl/0.1.0", "0.1.0"), ("rmctl/0.2.0", "0.2.0"), ("curl/8", "0.2.0")]
+)
+def test_no_client_gets_a_version_header_that_it_would_reject(
+    served: ApiServer, client: str, header_version: str
+) -> None:
     response = served.client.get("/version", headers={"User-Agent": client})
     version = [response.json()[field] for field in ("rmctl", "gitCommit", "gitTreeState")]
-    assert (response.headers["Rmctl-Version"], version) == (told, ["0.2.0", "0123456789ab", "dirty"])
+    assert (response.headers["Rmctl-Version"], version) == (header_version, ["0.2.0", "0123456789ab", "dirty"])
 
 
 @pytest.mark.parametrize(("since", "text", "untimed"), [(2000.0, "", False), (500.0, "one\ntwo\n", True)])

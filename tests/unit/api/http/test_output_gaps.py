@@ -13,7 +13,7 @@ from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, Sourc
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.records.effect import Applied
 
-LINE = b"[rmctl: 7 bytes of output are missing here: the node does not keep them any more]\n"
+LINE = b"[rmctl: 7 bytes of output skipped: no longer retained on the node]\n"
 
 
 def source(attempt: int, changed: float) -> Source:
@@ -36,7 +36,7 @@ def read(chunks: list[tuple[bytes, int]], mark: str) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("answers", "mark", "expected"),
+    ("responses", "mark", "expected"),
     [
         ([(b"one\ntw", 0), (b"nine\n", 7)], "", b"one\ntw\n" + LINE + b"nine\n"),
         ([(b"one\n", 0), (b"nine\n", 7)], "", b"one\n" + LINE + b"nine\n"),
@@ -45,9 +45,9 @@ def read(chunks: list[tuple[bytes, int]], mark: str) -> bytes:
     ],
 )
 def test_a_gap_marker_is_inserted_between_whole_lines(
-    answers: list[tuple[bytes, int]], mark: str, expected: bytes
+    responses: list[tuple[bytes, int]], mark: str, expected: bytes
 ) -> None:
-    assert read(answers, mark) == expected
+    assert read(responses, mark) == expected
 
 
 @pytest.mark.parametrize(

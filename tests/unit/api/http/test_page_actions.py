@@ -25,7 +25,7 @@ from tests.support.http_serving import API, ApiServer, a_document, serving
 
 TOKEN = re.compile(r'name="token" value="([^"]+)"')
 PAGE = "/ui/bundle/ch-1/restart"
-SPENT = "Nothing was done: "
+NOT_PERFORMED = "Nothing was done: "
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_an_action_runs_once_and_is_audited_like_the_cli_command(served):
         assert (done.status_code, restarted(served)) == (303, True)
         assert "bundle/ch-1 is being restarted." in ben.get(done.headers["location"]).text
         again = ben.post(PAGE, data=form)
-        assert (again.status_code, SPENT in again.text) == (409, True)
+        assert (again.status_code, NOT_PERFORMED in again.text) == (409, True)
     with served.store.read() as tx:
         messages = [event.message for event in events.list_for(tx, Ref("bundle", "ch-1", "default"))]
     assert messages.count("ben applied generation 2") == 1
@@ -80,7 +80,7 @@ def test_forged_and_cross_origin_forms_are_rejected_without_effect(served):
             other.post(PAGE, data=own_form),
             ben.post("/ui/bundle/ch-1/pause", data={**own_form, "reason": "x"}),
         ]
-        assert [(response.status_code, SPENT in response.text) for response in attempts] == [(409, True)] * 5
+        assert [(response.status_code, NOT_PERFORMED in response.text) for response in attempts] == [(409, True)] * 5
         cross_origin = [
             ben.post(PAGE, data=own_form, headers={"Origin": "http://elsewhere.invalid"}),
             ben.post(PAGE, data=own_form, headers={"Origin": "null"}),
@@ -97,7 +97,10 @@ def test_confirmation_is_required_again_after_the_resource_changes(served):
         form = {"token": TOKEN.findall(ben.get(PAGE).text)[0]}
         assert served.patch("bundles/ch-1", {"metadata": {"labels": {"new": "1"}}}).is_success
         rejected = ben.post(PAGE, data=form)
-        assert (rejected.status_code, "it has changed since the question" in rejected.text) == (409, True)
+        assert (rejected.status_code, "the resource has changed since this form was loaded" in rejected.text) == (
+            409,
+            True,
+        )
         assert ben.post(PAGE, data={"token": TOKEN.findall(rejected.text)[0]}).status_code == 303
 
 
@@ -133,7 +136,7 @@ def test_deleting_a_large_bundle_requires_typing_its_name(served):
 
         served.store.write(grow)
         confirmation = ben.get("/ui/bundle/ch-1/delete").text
-        assert "10 jobs end with it." in confirmation
+        assert "10 jobs will also be deleted." in confirmation
         rejected = ben.post("/ui/bundle/ch-1/delete", data={"token": TOKEN.findall(confirmation)[0], "name": "ch-2"})
         assert (rejected.status_code, "expected ch-1" in rejected.text) == (409, True)
         form = {"token": TOKEN.findall(rejected.text)[0], "name": "ch-1"}
@@ -146,10 +149,12 @@ async def test_a_form_token_is_single_use_across_servers_and_expires_after_ten_m
     first, second = (FormSigner(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
     purpose, now = TokenBinding("ben", "/ui/x", "uid", "1"), float(int(time.time()))
     token = await first.issue(purpose, now)
-    assert await second.consume(token, purpose, now + TOKEN_TTL_SECONDS) == "the question is older than 10 minutes"
+    assert await second.consume(token, purpose, now + TOKEN_TTL_SECONDS) == "this form expired after 10 minutes"
     assert await second.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == ""
     for forms in (first, second):
-        assert await forms.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == "this form has been sent already"
+        assert (
+            await forms.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == "this form has already been submitted"
+        )
 
 
 @pytest.mark.anyio

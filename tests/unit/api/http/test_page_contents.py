@@ -71,7 +71,7 @@ def test_a_node_page_links_to_its_jobs_in_other_projects(scene):
 
 def test_cost_is_summed_by_tier_project_and_day(scene):
     cost = data(scene, "/cost")
-    assert cost["sentence"] == "5 cloud machines cost 12.25 per hour."
+    assert cost["sentence"] == "5 cloud instances cost 12.25 per hour."
     assert cost["limits"] == [{"pool": "cloud", "per_hour": 12.25, "limit": 20, "percent": 61}]
     sums = [(row["name"], row["machines"], row["per_hour"]) for row in cost["tiers"] + cost["projects"]]
     assert sums == [("cloud/spot", 5, 12.25), ("blue", 1, 2.45), ("", 4, 9.8)]
@@ -86,10 +86,14 @@ def test_the_layout_shows_cost_and_held_remediation_only_when_relevant(scene):
     assert 'href="/ui/cost"' in text(scene, "/runs")
     assert "Remediation" not in text(scene, "/runs")
     with serving() as served:
-        held = condition("RemediationHeld", True, "MassLoss", "12 of 40 nodes are silent")
+        held = condition("RemediationHeld", True, "MassLoss", "12 of 40 nodes are not responding")
         served.store.write(lambda tx: put(tx, Ref("pool", "edge"), a_pool(), held))
         page = served.client.get("/ui/cost", headers=HTML).text
-    assert [part in page for part in ("No cloud machine runs.", held.message, "/ui/cost")] == [True, True, False]
+    assert [part in page for part in ("No cloud instances are running.", held.message, "/ui/cost")] == [
+        True,
+        True,
+        False,
+    ]
 
 
 def test_pools_show_usage_trends(scene):
@@ -131,8 +135,8 @@ def test_the_funnel_of_a_waiting_job_comes_from_the_placer(scene):
     stages = data(scene, f"/job/{WAITING_JOB}")["funnel"]
     assert [(stage["title"], stage["left"], [reason["text"] for reason in stage["reasons"]]) for stage in stages] == [
         ("In the pool", 133, []),
-        ("Open to new jobs", 132, ["is cordoned"]),
-        ("With enough room", 0, ["has 0 gpu free, 1 needed"]),
+        ("Schedulable", 132, ["is cordoned"]),
+        ("Enough capacity", 0, ["has 0 gpu free, 1 needed"]),
     ]
 
 
@@ -140,8 +144,8 @@ def test_a_funnel_lists_filters_in_order_with_their_most_common_reasons():
     rejections = (Rejection("a", "mine", "no"), *(Rejection(f"n{at}", "fits", why) for at, why in enumerate("wxyzz")))
     assert funnel(Explanation("", (("n", ""),) * 7, (), None, rejections)) == (
         Stage("In the pool", 7),
-        Stage("With enough room", 2, (Reason("z", "n3", 2), Reason("w", "n0", 1), Reason("x", "n1", 1)), 1),
-        Stage("Kept by mine", 1, (Reason("no", "a", 1),)),
+        Stage("Enough capacity", 2, (Reason("z", "n3", 2), Reason("w", "n0", 1), Reason("x", "n1", 1)), 1),
+        Stage("Accepted by mine", 1, (Reason("no", "a", 1),)),
     )
     assert set(ORDER) <= set(TITLES)
 
@@ -192,7 +196,7 @@ def test_accepted_connections_set_tcp_nodelay(scene):
 
 def test_a_job_is_migrated_and_a_move_is_aborted(scene):
     path = "/job/channel-00031.primary.encode/migrate"
-    assert 'no node "nowhere"' in act(scene, path, node="nowhere")
+    assert 'node "nowhere" not found' in act(scene, path, node="nowhere")
     assert "is being moved" in act(scene, path, node="edge-0004", reason="noisy")
     assert "Nothing was done" in act(scene, "/migration/0badcafe/abort")
     assert "is being aborted" in act(scene, "/migration/0badcafe/abort", reason="later")
@@ -204,7 +208,7 @@ def test_a_job_is_migrated_and_a_move_is_aborted(scene):
 
 
 @pytest.mark.parametrize(
-    ("path", "there", "back"),
+    ("path", "action", "inverse"),
     [
         ("/job/channel-00032.primary.encode", "stop", "start"),
         ("/node/batch-0032", "cordon", "uncordon"),
@@ -212,16 +216,19 @@ def test_a_job_is_migrated_and_a_move_is_aborted(scene):
         ("/server", "pause", "resume"),
     ],
 )
-def test_the_page_offers_the_inverse_action_after_an_action(scene, path, there, back):
-    for done, offer in ((there, back), (back, there)):
+def test_the_page_offers_the_inverse_action_after_an_action(scene, path, action, inverse):
+    for done, offer in ((action, inverse), (inverse, action)):
         page = act(scene, f"{path}/{done}", reason="a test")
         assert [f'href="/ui{path}/{name}"' in page for name in (done, offer)] == [False, True]
 
 
 def test_a_step_is_approved(scene):
-    assert "The run goes on." in act(scene, f"{scene.pages['run']}/approve", reason="looks right")
+    assert "The run has been resumed." in act(scene, f"{scene.pages['run']}/approve", reason="looks right")
     assert {step["name"]: step["state"] for step in data(scene, scene.pages["run"])["steps"]}["release"] == "done"
 
 
 def test_the_drain_form_warns_that_a_cloud_instance_will_be_terminated(scene):
-    assert ["is terminated" in text(scene, f"/node/{name}/drain") for name in ("spot-1", "edge-0001")] == [True, False]
+    assert ["will be terminated" in text(scene, f"/node/{name}/drain") for name in ("spot-1", "edge-0001")] == [
+        True,
+        False,
+    ]

@@ -94,7 +94,7 @@ def test_invalid_query_parameters_are_rejected(query):
 
 @pytest.mark.parametrize("after", ["x", "W10x", "bnVsbA", "e30", "WyIxIl0"])
 def test_an_invalid_cursor_is_rejected(fleet, after):
-    with pytest.raises(Problem, match="not a place in the list"):
+    with pytest.raises(Problem, match="invalid pagination cursor"):
         list_jobs(fleet, after=after)
 
 
@@ -116,10 +116,10 @@ def test_jobs_waiting_for_the_same_reason_are_grouped_into_one_cause(fleet):
         lines = fleet.index.read(tx)
         grouped = causes(lines, tx.now)
     assert [(cause.title, cause.detail, cause.number) for cause in grouped] == [
-        ("14 jobs wait for a place", NO_GPU, 14),
+        ("14 jobs are waiting for a node", NO_GPU, 14),
         ("2 jobs keep crashing", EXIT, 2),
     ]
-    assert headline(grouped) == "14 jobs wait for a place, and 2 more resources need attention."
+    assert headline(grouped) == "14 jobs are waiting for a node, and 2 more resources need attention."
     query = dict(part.split("=", 1) for part in grouped[0].href.partition("?")[2].split("&"))
     assert query["state"] == "NoFit"
 
@@ -130,7 +130,7 @@ def test_refreshing_the_overview_reads_no_job_rows(fleet):
         fleet.index.read(tx)
         counted = CountingTx(tx)
         page = overview(counted, fleet.index.read(counted))
-    assert page.figures[0][:3] == ("Jobs running", "9,984", "of 10,000 wanted")
+    assert page.figures[0][:3] == ("Jobs running", "9,984", "of 10,000 desired")
     assert (counted.statements <= 12, counted.rows <= 120) == (True, True), (counted.statements, counted.rows)
 
 

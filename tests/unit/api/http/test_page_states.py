@@ -42,14 +42,14 @@ def fill(tx: Tx) -> None:
 
 
 @pytest.fixture
-def answer() -> dict[str, Any]:
+def agent_response() -> dict[str, Any]:
     """The agent's response to a log request."""
     return {"atEnd": True, "instances": []}
 
 
 @pytest.fixture
-def served(answer) -> Iterator[ApiServer]:
-    with serving(execute=lambda *_: Applied("", answer)) as served:
+def served(agent_response) -> Iterator[ApiServer]:
+    with serving(execute=lambda *_: Applied("", agent_response)) as served:
         served.put_pool()
         served.apply(a_document()).raise_for_status()
         served.store.write(fill)
@@ -71,14 +71,14 @@ def act(served: ApiServer, path: str) -> str:
 
 def test_a_dormant_job_can_be_started_but_not_restarted(served):
     assert available_actions(served, REPORT) == ["start", "reconcile"]
-    assert "1 job is restarted." in text(served, "/ui/bundle/ch-1/restart")
+    assert "1 job will be restarted." in text(served, "/ui/bundle/ch-1/restart")
     act(served, f"{REPORT}/start")
     assert available_actions(served, REPORT) == ["restart", "stop", "reconcile"]
     assert "<h1>Reconcile job/ch-1/primary/report?" in text(served, f"{REPORT}/reconcile")
 
 
 def test_a_process_still_running_after_a_stop_can_be_stopped_immediately(served):
-    assert "runs on until it exits" in act(served, f"{WEB}/stop")
+    assert "keep running until it exits" in act(served, f"{WEB}/stop")
     assert available_actions(served, WEB) == ["stop-now", "start", "reconcile"]
     act(served, f"{WEB}/stop-now")
     spec = served.get("jobs/ch-1.primary.web")["spec"]
@@ -93,11 +93,11 @@ def test_an_attempt_from_before_a_restart_does_not_link_to_a_later_attempts_log(
     assert served.client.get(log["download"]).status_code == 200
 
 
-def test_the_log_page_explains_missing_output(served, answer):
-    assert "There is no output of attempt 1." in text(served, f"{WEB}/log?attempt=1")
+def test_the_log_page_explains_missing_output(served, agent_response):
+    assert "No output is available for attempt 1." in text(served, f"{WEB}/log?attempt=1")
     assert served.client.get(f"{WEB}/log?attempt=7").status_code == 404
-    answer.clear()
-    assert "No answer from node-a." in text(served, f"{WEB}/log?attempt=1")
+    agent_response.clear()
+    assert "No response from node-a. Showing the last lines" in text(served, f"{WEB}/log?attempt=1")
 
 
 def test_a_rejected_search_keeps_the_form_values(served):
@@ -111,7 +111,7 @@ def test_pages_agree_on_the_claimed_vcpu(served):
 
 
 def test_the_node_page_header_shows_that_the_node_is_unschedulable(served):
-    assert "to new jobs: draining." in text(served, "/ui/node/node-a").partition("<h2>")[0]
+    assert "Unschedulable</span>: draining." in text(served, "/ui/node/node-a").partition("<h2>")[0]
 
 
 def put_unready_jobs(served: ApiServer, reason: str, message: str, *node_names: str) -> list[dict[str, Any]]:
@@ -139,8 +139,8 @@ def test_a_cause_title_applies_to_all_of_its_jobs(served):
 def test_each_unresponsive_node_is_a_separate_cause(served):
     causes = put_unready_jobs(served, "NodeSilent", "any wording", "node-a", "node-b", "node-b")
     assert [(cause["title"], cause["detail"]) for cause in causes] == [
-        ("2 jobs are on node-b, which is silent", "any wording"),
-        ("b0/primary/web is on node-a, which is silent", "any wording"),
+        ("2 jobs are on node-b, which is not responding", "any wording"),
+        ("b0/primary/web is on node-a, which is not responding", "any wording"),
     ]
     assert 'href="/ui/jobs?state=NodeSilent&amp;q=node%3Anode-b"' in text(served, "/ui")
 
@@ -167,4 +167,4 @@ def test_a_page_shows_the_describe_fields_and_the_generic_fields(served):
     facts = {path: served.client.get(path).json()["facts"] for path in (WEB, "/ui/template/big")}
     described = served.get("jobs/ch-1.primary.web/why")["facts"]
     assert facts[WEB][: len(described)] == [{"title": fact["label"], "text": fact["text"]} for fact in described]
-    assert {"title": "Asks", "text": "2 vcpu"} in facts["/ui/template/big"]
+    assert {"title": "Requests", "text": "2 vcpu"} in facts["/ui/template/big"]

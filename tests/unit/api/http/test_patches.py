@@ -28,7 +28,7 @@ def test_a_patch_changes_the_document(media, patch, after):
     [
         (MERGE, [], 400, "a merge patch must be an object, got a list"),
         (JSON, {}, 400, "a JSON patch must be a list of up to 1000 operations"),
-        (JSON, [{"op": "spin", "path": "/a"}], 400, "not a JSON patch: Unknown operation 'spin'"),
+        (JSON, [{"op": "spin", "path": "/a"}], 400, "invalid JSON patch: Unknown operation 'spin'"),
         (JSON, [{"op": "test", "path": "/spec/pool", "value": "q"}], 422, "operation 0: the test failed"),
         (JSON, [{"op": "replace", "path": "", "value": 1}], 422, "the result is not an object"),
         (STRATEGIC, {"$patch": "x"}, 400, "$patch: must be merge, replace or delete"),

@@ -48,7 +48,7 @@ SAMPLES = [
         noSchedule=[{"reason": "Cordoned", "by": "spec"}],
     ),
     a_node("node-e", 2, 1, spec={"tier": "spot", "pool": "other"}, noSchedule=[{"reason": "Draining", "by": "ana"}]),
-    an_object("bundle", "fork_source_ids", ("True", "AllRunning", "runs"), spec=ONE_JOB, generation=2, observed=1),
+    an_object("bundle", "behind", ("True", "AllRunning", "runs"), spec=ONE_JOB, generation=2, observed=1),
     an_object(
         "bundle", "going", ("False", "Deleting", "1 job left"), spec=ONE_JOB, metadata={"deletionTimestamp": ago(3)}
     ),
@@ -62,11 +62,13 @@ SAMPLES = [
     an_object(
         "bundle",
         "failing",
-        ("False", "ReconcileFailed", "cannot be reconciled, and is retried: why"),
+        ("False", "ReconcileFailed", "failed to reconcile and will be retried: why"),
         spec=ONE_JOB,
         metadata={"deletionTimestamp": ago(90), "finalizers": ["a/b"]},
     ),
-    an_object("pool", "lines", ("False", "ReconcileFailed", "is retried: ValueError: no\n  second line"), spec=TIERS),
+    an_object(
+        "pool", "lines", ("False", "ReconcileFailed", "will be retried: ValueError: no\n  second line"), spec=TIERS
+    ),
     an_object("pool", "broken", ("False", "InvalidTier", "tier x: two"), spec=TIERS),
     an_object("template", "plain", ("True", "Valid")),
 ]
@@ -116,7 +118,7 @@ def test_a_pending_deletion_reports_what_is_blocking_it() -> None:
         spec=ONE_JOB,
         metadata={"deletionTimestamp": ago(90), "finalizers": ["a/b"]},
     )
-    assert sentence(failing, now=NOW).endswith(': no definition of bundle in project "default"; a/b left')
+    assert sentence(failing, now=NOW).endswith(': no definition of bundle in project "default"; waiting for a/b')
 
 
 @pytest.mark.parametrize(

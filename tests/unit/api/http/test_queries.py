@@ -37,13 +37,13 @@ def test_a_continue_token_is_valid_for_its_own_list_only() -> None:
     following = listing({**query, "continue": token}, "pools/")
     assert (following.after, following.revision, following.limit) == (("", "pool-b"), 7, 2)
     for other, scope in ((query, "nodes/"), ({"labelSelector": "a=c"}, "pools/")):
-        with pytest.raises(Problem, match="continue: the token does not belong to this list"):
+        with pytest.raises(Problem, match="continue: the token is not valid for this query"):
             listing({**other, "continue": token}, scope)
 
 
 @pytest.mark.parametrize("token", ["garbage", "AAAA", "e30", "bnVsbA"])
 def test_a_malformed_continue_token_is_rejected(token: str) -> None:
-    with pytest.raises(Problem, match="continue: the token does not belong to this list"):
+    with pytest.raises(Problem, match="continue: the token is not valid for this query"):
         listing({"continue": token}, "pools/")
 
 

@@ -47,7 +47,7 @@ def test_an_object_is_merged_unless_a_directive_says_otherwise(patch, after):
     [
         ({"jobs": [WEB, {"command": ["x"]}]}, "jobs[1].jobName: required in a strategic merge patch"),
         ({"jobs": ["web"]}, "jobs[0].jobName: required in a strategic merge patch"),
-        ({"windows": [{"$patch": "delete", "cron": "a"}]}, "windows[0].$patch: this list has no key"),
+        ({"windows": [{"$patch": "delete", "cron": "a"}]}, "windows[0].$patch: this list has no merge key"),
         ({"$patch": "remove"}, "$patch: must be merge, replace or delete"),
         ({"$deleteFromPrimitiveList/zones": ["a"]}, "$deleteFromPrimitiveList/zones: not supported"),
         ({"$retainKeys": "jobs"}, "$retainKeys: must be a list of field names"),

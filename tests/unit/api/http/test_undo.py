@@ -32,7 +32,7 @@ from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import FakeClock
 
 ANA = Caller("ana")
-WAKES = [{"kind": "bundle", "key": "b"}]
+ENQUEUED_KEYS = [{"kind": "bundle", "key": "b"}]
 SITE = Ref("bundle", "site", "default")
 CHANGES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "pool": (a_pool(), a_pool(disconnect={"silentSeconds": 20})),
@@ -53,10 +53,13 @@ CHANGES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
         },
     ),
     "template": ({"command": ["sleep", "1"]}, {"command": ["sleep", "2"], "env": {"A": "1"}}),
-    "schedule": ({"cron": "0 3 * * *", "wakes": WAKES}, {"cron": "0 4 * * *", "timeZone": "UTC", "wakes": WAKES}),
+    "schedule": (
+        {"cron": "0 3 * * *", "wakes": ENQUEUED_KEYS},
+        {"cron": "0 4 * * *", "timeZone": "UTC", "wakes": ENQUEUED_KEYS},
+    ),
     "webhook": (
-        {"secret": {"secret": "s", "key": "k"}, "wakes": WAKES},
-        {"secret": {"secret": "s", "key": "k"}, "replaySeconds": 20, "wakes": WAKES},
+        {"secret": {"secret": "s", "key": "k"}, "wakes": ENQUEUED_KEYS},
+        {"secret": {"secret": "s", "key": "k"}, "replaySeconds": 20, "wakes": ENQUEUED_KEYS},
     ),
     "alert": ({"to": [{"mail": "a@b.invalid"}]}, {"to": [{"mail": "a@b.invalid"}], "repeatHours": 1}),
     "node-service": (
@@ -94,10 +97,10 @@ def set_ready(store: Store, ref: Ref, *, ready: bool = True, message: str = "") 
     store.write(write)
 
 
-def run_undo(store: Store, ref: Ref, to: int | None = None, present: int | None = None) -> Any:
+def run_undo(store: Store, ref: Ref, to: int | None = None, current: int | None = None) -> Any:
     """Undo, and return the restored generation number and the write result."""
     ((step, written),) = store.write(
-        lambda tx: undo.undo_all(tx, [UndoRequest(ref, to, present)], WriteOptions("rmctl"), ANA)
+        lambda tx: undo.undo_all(tx, [UndoRequest(ref, to, current)], WriteOptions("rmctl"), ANA)
     )
     return step.target.number, written
 
@@ -168,7 +171,7 @@ def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Sto
     set_ready(fleet, SITE)
     assert run_undo(fleet, SITE)[0] == 1
     set_ready(fleet, SITE)
-    with pytest.raises(Problem, match="no other generation became ready and was not undone"):
+    with pytest.raises(Problem, match="has no generation to revert to: each earlier one is identical"):
         run_undo(fleet, SITE)
     assert run_undo(fleet, SITE, to=4)[0] == 4
     with fleet.read() as tx:
@@ -198,7 +201,7 @@ def test_reapplying_an_undone_spec_returns_a_warning(fleet: Store, clock: FakeCl
     run_undo(fleet, SITE)
     clock.time += 300
     undone = a_bundle(a_job_entry(command=["sleep", "2"]))
-    assert apply(fleet, SITE, undone) == ("this is generation 2 again, which ana undid 5m ago",)
+    assert apply(fleet, SITE, undone) == ("this reapplies generation 2, which ana rolled back 5m ago",)
     assert apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", "5"]))) == ()
     assert apply(fleet, SITE, undone) == ()
 
@@ -218,7 +221,9 @@ def test_ten_generations_are_retained(fleet: Store) -> None:
     with fleet.read() as tx:
         retained = generations.of(tx, resources.get(tx, SITE).uid)
     assert [generation.number for generation in retained] == list(range(13, 3, -1))
-    with pytest.raises(Problem, match="generation 3 is not kept: 12, 11, 10, 9, 8, 7, 6, 5, 4 can be restored"):
+    with pytest.raises(
+        Problem, match=r"generation 3 is not in the history; available generations: 12, 11, 10, 9, 8, 7, 6, 5, 4$"
+    ):
         run_undo(fleet, SITE, to=3)
 
 
@@ -233,7 +238,7 @@ def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> 
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, cloud)))
     before = state(fleet, other)
     requests = [UndoRequest(other), UndoRequest(SITE)]
-    with pytest.raises(Problem, match='no pool "cloud"'):
+    with pytest.raises(Problem, match='pool "cloud" not found'):
         fleet.write(lambda tx: undo.undo_all(tx, requests, WriteOptions("rmctl"), ANA))
     assert state(fleet, other) == before
 
@@ -252,7 +257,7 @@ def test_undo_warns_about_a_changed_template(fleet: Store, clock: FakeClock) -> 
     apply(fleet, web, {"command": ["sleep", "2"]})
     set_ready(fleet, SITE)
     assert run_undo(fleet, SITE, to=2)[1].warnings == (
-        "template/web has changed since generation 2: rmctl undo template/web",
+        "template/web has changed since generation 2; run rmctl undo template/web",
     )
 
 
@@ -269,7 +274,7 @@ def test_a_deleted_resource_can_be_restored_within_a_day(fleet: Store, clock: Fa
 
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SITE)))
     clock.time += generations.DELETED_RETENTION_SECONDS
-    with pytest.raises(Problem, match="not found in project default, and not deleted within the last day"):
+    with pytest.raises(Problem, match="not found in project default, and was not deleted within the last day"):
         run_undo(fleet, SITE)
     assert fleet.write(lambda tx: generations.drop_deleted(tx, 10)) == 1
     with fleet.read() as tx:
@@ -290,24 +295,24 @@ def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wish", "error"),
+    ("undo_request", "error"),
     [
-        (UndoRequest(SITE, to=2), "is at generation 2 already"),
-        (UndoRequest(SITE, to=9), "generation 9 is not kept: 1 can be restored"),
-        (UndoRequest(SITE, to=1, expected_generation=1), "is at generation 2 by now: not set back"),
-        (UndoRequest(Ref("job", "site.primary.web", "default")), "belongs to its bundle"),
-        (UndoRequest(Ref("drain", "n")), "a drain has no history, and cannot be undone"),
+        (UndoRequest(SITE, to=2), "is already at generation 2"),
+        (UndoRequest(SITE, to=9), "generation 9 is not in the history; available generations: 1"),
+        (UndoRequest(SITE, to=1, expected_generation=1), "is now at generation 2, so it was not reverted"),
+        (UndoRequest(Ref("job", "site.primary.web", "default")), "is managed by its bundle"),
+        (UndoRequest(Ref("drain", "n")), "a drain has no history and cannot be undone"),
         (UndoRequest(Ref("pool", "local")), "has no earlier generation"),
         (
             UndoRequest(Ref("bundle", "x", "default")),
-            "not found in project default, and not deleted within the last day",
+            "not found in project default, and was not deleted within the last day",
         ),
     ],
 )
-def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: UndoRequest, error: str) -> None:
+def test_a_rejected_undo_reports_the_reason(fleet: Store, undo_request: UndoRequest, error: str) -> None:
     apply_generations(fleet, SITE, 2)
     with pytest.raises(Problem) as raised:
-        fleet.write(lambda tx: undo.undo_all(tx, [wish], WriteOptions("rmctl"), ANA))
+        fleet.write(lambda tx: undo.undo_all(tx, [undo_request], WriteOptions("rmctl"), ANA))
     assert error in raised.value.message
 
 
@@ -316,10 +321,10 @@ def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: UndoRequest, err
     [
         ([], "expected an object with resources, dryRun"),
         ({"resources": []}, "resources: expected a list of 1 to 5000 objects"),
-        ({"resources": [{"kind": "bundle"}]}, "resources[0].name: expected text"),
-        ({"resources": [{"kind": "x", "name": "a"}]}, 'resources[0].kind: there is no kind "x"'),
+        ({"resources": [{"kind": "bundle"}]}, "resources[0].name: expected a string"),
+        ({"resources": [{"kind": "x", "name": "a"}]}, 'resources[0].kind: unknown kind "x"'),
         ({"resources": [{"kind": "pool", "name": "a", "to": 0}]}, "resources[0].to: expected a generation"),
-        ({"resources": [{"kind": "pool", "name": "a"}] * 2}, "resources: each may be named once"),
+        ({"resources": [{"kind": "pool", "name": "a"}] * 2}, "resources: must not contain duplicates"),
         ({"resources": [{"kind": "pool", "name": "a", "of": 1}]}, "resources[0]: unknown field of"),
         ({"resources": [{"kind": "pool", "name": "a"}], "dryRun": "All"}, "dryRun: expected true or false"),
     ],

@@ -168,7 +168,7 @@ def test_nothing_is_undone_after_a_concurrent_change(server: Server) -> None:
     server.report(B, stalled="RolloutFailed")
     server.watch()
     assert server.origins(A, B) == [(3, False, None), (2, False, None)]
-    assert server.guard(guard)["refusal"] == "bundle/a has been changed again, and is at generation 3"
+    assert server.guard(guard)["refusal"] == "bundle/a has been changed again and is now at generation 3"
 
 
 def test_an_undo_rejected_by_admission_changes_nothing_and_is_not_retried(server: Server) -> None:

@@ -25,7 +25,7 @@ def test_a_token_has_no_ttl_unless_the_request_sets_one() -> None:
         ({"name": "ana", "role": 1}, ["role: 1 is not one of viewer, operator, admin"]),
         (
             {"name": "ana", "role": "admin", "ttlSeconds": -1},
-            ["ttlSeconds: expected a number above 0 and up to 316224000"],
+            ["ttlSeconds: expected a number greater than 0 and at most 316224000"],
         ),
         ({"name": "ana", "role": "admin", "certificate": "yes"}, ["certificate: expected true or false"]),
         ({"name": "ana", "role": "admin", "group": "x"}, ["unknown field group"]),

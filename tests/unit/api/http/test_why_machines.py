@@ -73,23 +73,23 @@ def set_machine(store: Store, **fields: object) -> None:
 
 def test_a_job_reports_launch_progress_and_join_deadlines(store: Store) -> None:
     set_machine(store)
-    ordered = ("node/spot-1", "ordered", "1m40s ago", "m5.large of aws in eu-1a, 0.04 per hour")
-    assert sections(store, JOB, "Machine", "If it does not join") == [
-        Section("launch", "Machine", (ordered, ("", "launched", "not yet", ""))),
+    requested = ("node/spot-1", "requested", "1m40s ago", "aws m5.large in eu-1a, 0.04 per hour")
+    assert sections(store, JOB, "Cloud instance", "If it does not join") == [
+        Section("launch", "Cloud instance", (requested, ("", "launched", "not yet", ""))),
         Section(
             "launch-deadlines",
             "If it does not join",
-            ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated"),
+            ("its jobs will be rescheduled in 8m20s", "it will be terminated in 13m20s"),
         ),
     ]
     set_machine(store, booting_since=FakeClock().time - 90)
-    (machine,) = sections(store, JOB, "Machine")
-    booting = ("", "connected", "not yet", "its agent connects once it has booted")
-    assert machine.rows == (ordered, ("", "launched", "1m30s ago", "eu-1/i-7"), booting)
-    assert machine in sections(store, NODE, "Machine")
-    set_machine(store, problem="aws refused the machine: no capacity")
-    (machine,) = sections(store, JOB, "Machine")
-    assert machine.rows == (ordered, ("", "failed", "", "aws refused the machine: no capacity"))
+    (machine,) = sections(store, JOB, "Cloud instance")
+    booting = ("", "connected", "not yet", "the agent will connect once the instance has booted")
+    assert machine.rows == (requested, ("", "launched", "1m30s ago", "eu-1/i-7"), booting)
+    assert machine in sections(store, NODE, "Cloud instance")
+    set_machine(store, problem="aws rejected the launch: no capacity")
+    (machine,) = sections(store, JOB, "Cloud instance")
+    assert machine.rows == (requested, ("", "failed", "", "aws rejected the launch: no capacity"))
 
 
 def test_a_pool_report_and_page_list_tiers_and_launch_backoffs(store: Store) -> None:
@@ -103,31 +103,33 @@ def test_a_pool_report_and_page_list_tiers_and_launch_backoffs(store: Store) -> 
     store.write(write)
     with store.read() as tx:
         page = detail(tx, StatusIndex().read(tx), resources.get(tx, POOL), None)
-    assert {"Tiers", "Avoided after failed launches"} <= {section.title for section in page.sections}
-    assert sections(store, POOL, "Tiers", "Avoided after failed launches") == [
-        Section("tiers", "Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),
+    assert {"Tiers", "Backing off after failed launches"} <= {section.title for section in page.sections}
+    assert sections(store, POOL, "Tiers", "Backing off after failed launches") == [
+        Section("tiers", "Tiers", (("spot", "2 of at most 3 nodes, 1 launching", "0 vCPU free", "0.08 per hour"),)),
         Section(
             "backoffs",
-            "Avoided after failed launches",
+            "Backing off after failed launches",
             (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),),
         ),
     ]
 
 
 @pytest.mark.parametrize(
-    ("seconds", "spec", "told"),
+    ("seconds", "spec", "message"),
     [
-        (600, {}, "in 8m20s it is terminated: idleSeconds of tier spot is 600"),
-        (0, {}, "it is kept: idleSeconds of tier spot is 0"),
-        (600, {"spare": {}}, "it is kept as a spare"),
+        (600, {}, "it will be terminated in 8m20s: tier spot has idleSeconds 600"),
+        (0, {}, "it will be kept: tier spot has idleSeconds 0"),
+        (600, {"spare": {}}, "it will be kept as a spare"),
     ],
 )
-def test_an_idle_instance_reports_when_it_will_be_terminated(store: Store, seconds: int, spec: dict, told: str) -> None:
+def test_an_idle_instance_reports_when_it_will_be_terminated(
+    store: Store, seconds: int, spec: dict, message: str
+) -> None:
     def write(tx) -> None:
         resources.replace(tx, resources.get(tx, POOL), document=a_pool(tiers=[{**TIER, "idleSeconds": seconds}]))
         node = resources.replace(tx, resources.get(tx, NODE), document=SPEC | spec)
         resources.replace_status(tx, node, node.status.model_copy(update={"idle_since": tx.now - 100}))
 
-    assert sections(store, NODE, "If no job comes") == []
+    assert sections(store, NODE, "If it stays idle") == []
     store.write(write)
-    assert sections(store, NODE, "If no job comes") == [Section("idle", "If no job comes", (told,))]
+    assert sections(store, NODE, "If it stays idle") == [Section("idle", "If it stays idle", (message,))]

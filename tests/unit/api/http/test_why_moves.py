@@ -78,15 +78,15 @@ def test_a_migrating_job_reports_the_cause_progress_and_next_steps(moved: Migrat
     moved.put(DRAIN, {"node": "node-a", "reason": "new kernel"}, condition("Ready", False, "Migrating", "x"))
     moved.move("pending", "placing", "preparing")
     report = moved.why(JOB)
-    assert sections(report)["Moves because"] == (
+    assert sections(report)["Reason for the move"] == (
         ("migration/3f9c1e2a", "", "new disk"),
         ("drain/node-a", "0 of 0 moved", "new kernel"),
     )
-    assert sections(report)["Phases of the move"] == (
+    assert sections(report)["Migration phases"] == (
         ("pending", "10s", "", ""),
         ("placing", "10s", "", ""),
-        ("preparing", "0s", "of 30s", "now"),
-        ("stoppingSource", "", "", "from here on it cannot be aborted"),
+        ("preparing", "0s", "of 30s", "current"),
+        ("stoppingSource", "", "", "cannot be aborted from this point on"),
         ("startingTarget", "", "", ""),
     )
     assert report.steps == ("rmctl get migration/3f9c1e2a -w", "rmctl migration abort 3f9c1e2a --reason TEXT")
@@ -95,17 +95,27 @@ def test_a_migrating_job_reports_the_cause_progress_and_next_steps(moved: Migrat
 @pytest.mark.parametrize(
     ("strategy", "phase", "limit", "then"),
     [
-        ("stopThenStart", "pending", None, "the move waits for as long as it takes, and the job runs meanwhile"),
-        ("stopThenStart", "preparing", 30.0, "in 30s the move is aborted, and the job stays on node-a"),
-        ("stopThenStart", "stoppingSource", 30.0, "in 30s the old instance is killed, then the new one starts"),
+        (
+            "stopThenStart",
+            "pending",
+            None,
+            "the move will wait indefinitely, and the job keeps running in the meantime",
+        ),
+        ("stopThenStart", "preparing", 30.0, "the move will be aborted in 30s, and the job will stay on node-a"),
+        (
+            "stopThenStart",
+            "stoppingSource",
+            30.0,
+            "the old instance will be killed in 30s, then the new one will start",
+        ),
         (
             "stopThenStart",
             "startingTarget",
             30.0,
-            "in 30s the move ends: the job stays if it runs by then, and is placed anew if not",
+            "the move will end in 30s; if the job is not running by then, it will be rescheduled",
         ),
-        ("overlap", "startingTarget", 30.0, "in 30s the move is aborted, and the job stays on node-a"),
-        ("overlap", "stoppingSource", 30.0, "in 30s the old instance is killed; the new one runs"),
+        ("overlap", "startingTarget", 30.0, "the move will be aborted in 30s, and the job will stay on node-a"),
+        ("overlap", "stoppingSource", 30.0, "the old instance will be killed in 30s; the new one is running"),
     ],
 )
 def test_each_phase_reports_what_happens_on_timeout(
@@ -113,7 +123,7 @@ def test_each_phase_reports_what_happens_on_timeout(
 ) -> None:
     moved.move(phase, limit=limit, strategy=strategy)
     report = moved.why(MIGRATION)
-    assert sections(report)["If this phase does not end in time"] == (then,)
+    assert sections(report)["If this phase times out"] == (then,)
     committed = phase == "stoppingSource" or (strategy, phase) == ("stopThenStart", "startingTarget")
     assert any("abort" in step for step in report.steps) is not committed
 
@@ -130,7 +140,7 @@ def test_a_failed_migration_shows_the_new_instances_last_output(moved: Migration
     moved.move("pending", "aborted", outcome="aborted", reason="the new instance ended", target_key="primary@3f9c1e2a")
     report = moved.why(MIGRATION)
     assert report.sentence.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
-    assert sections(report)["Last output of attempt 2"] == ("no licence",)
+    assert sections(report)["Last output from attempt 2"] == ("no licence",)
     assert report.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
 
 
@@ -138,7 +148,7 @@ def test_a_job_that_blocks_a_drain_reports_the_reason(moved: MigrationHarness) -
     stuck = DrainedJob(job_id="b/primary/web", status="stuck", reason="no node fits")
     waiting = condition("Ready", False, "Waiting", "waits, until noon: b/primary/web: no node fits")
     moved.put(DRAIN, {"node": "node-a"}, waiting, phase="waiting", jobs=(stuck,))
-    assert sections(moved.why(JOB))["Has to leave its node because of"] == (("drain/node-a", "stuck", "no node fits"),)
+    assert sections(moved.why(JOB))["Must leave its node due to"] == (("drain/node-a", "stuck", "no node fits"),)
     report = moved.why(DRAIN)
     assert report.sentence.startswith("drain/node-a waits, until noon")
     assert report.steps == ("rmctl drain node-a --force --reason TEXT", "rmctl uncordon node-a")
