@@ -39,7 +39,9 @@ class AlertStage:
         )
 
     def problem(self, name: str, condition: str = "Available", *, reason: str = "NoCopyRunning") -> Problem:
-        problem = Problem(Ref("bundle", name, "default"), f"u-{name}", condition, reason, "no copy runs", self.now, {})
+        problem = Problem(
+            Ref("bundle", name, "default"), f"u-{name}", condition, reason, "no replica is fully running", self.now, {}
+        )
         self.problems.append(problem)
         return problem
 

@@ -19,7 +19,7 @@ from rmctl.resources.names import Ref
 from tests.support.builders import a_bundle
 
 NOW = 1_000_000.0
-CEILING = "RestartCeiling: exit 1; all 6 restarts of the last hour are used (13:46:40Z)"
+CEILING = "RestartCeiling: exit 1; reached its restart limit of 6 per hour (13:46:40Z)"
 
 
 @dataclass
@@ -89,7 +89,7 @@ class BundleStage:
         phase: str = "running",
         ready: tuple[bool | None, str] = (True, "Running"),
         *,
-        message: str = "said by its controller",
+        message: str = "reported by its controller",
         unfit: str = "",
         **status: Any,
     ) -> BundleStage:

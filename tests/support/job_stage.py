@@ -141,7 +141,7 @@ class JobStage:
         self.fleet.put_node(replace(view, no_schedule=("unreachable",) if unschedulable else ()))
         return self
 
-    def fail_machine(self, name: str, problem: str = "its machine did not come in time") -> JobStage:
+    def fail_machine(self, name: str, problem: str = "its instance did not start in time") -> JobStage:
         """Mark a node's cloud instance as failed or timed out, which makes the node unschedulable."""
         view = self.fleet.node(name)
         assert view is not None
@@ -258,8 +258,8 @@ class JobStage:
             self.nodes[machine.node] = NodeState(machine.node, connected=False, machine="m5.large of aws")
         for guard in decision.guards:
             match guard:
-                case TakeSlot(slot=slot, most=most):
-                    self.slots[slot.uid] = replace(slot, taken=most is not None)
+                case TakeSlot(slot=slot, most=limit):
+                    self.slots[slot.uid] = replace(slot, taken=limit is not None)
                 case FreeSlot(uid=uid):
                     self.slots.pop(uid, None)
         for key in decision.cancel:

@@ -103,7 +103,7 @@ def test_a_spare_pool_may_reference_templates_in_any_project():
 
 @pytest.mark.req("F36")
 def test_the_pool_of_a_spare_pool_must_exist():
-    assert problems("spare-pool", a_spare_pool()) == [("spec.pool", 'no pool "x"')]
+    assert problems("spare-pool", a_spare_pool()) == [("spec.pool", 'pool "x" not found')]
 
 
 @pytest.mark.req("F215")
@@ -114,18 +114,18 @@ def test_a_spare_pool_must_be_named_after_its_pool():
 
 @pytest.mark.req("FA37")
 def test_the_spare_shape_must_match_the_first_elastic_tier():
-    where = "of tier spot, the first elastic one of pool x"
+    where = "tier spot, the first elastic tier in pool x"
     assert problems("spare-pool", a_spare_pool(), an_elastic_pool("m5.xlarge", region="us-east-1")) == [
-        ("spec.shape.instanceType", f'"m5.large" is not one {where}: m5.xlarge'),
-        ("spec.shape.region", f'"eu-central-1" is not that {where}: us-east-1'),
+        ("spec.shape.instanceType", f'"m5.large" is not an instance type of {where}: m5.xlarge'),
+        ("spec.shape.region", f'"eu-central-1" is not the region of {where}: us-east-1'),
     ]
 
 
 def test_templates_of_a_spare_pool_must_exist():
     document = a_spare_pool(warmFor=["encode", "encod"], reservedFor=["web"])
     assert problems("spare-pool", document, an_elastic_pool("m5.large")) == [
-        ("spec.warmFor[1]", 'no template "encod" (did you mean encode?)'),
-        ("spec.reservedFor[0]", 'no template "web"'),
+        ("spec.warmFor[1]", 'template "encod" not found (did you mean encode?)'),
+        ("spec.reservedFor[0]", 'template "web" not found'),
     ]
 
 
@@ -137,8 +137,8 @@ def test_a_spare_pool_adds_no_errors_if_its_pool_is_invalid():
 def test_pools_must_exist():
     document = {"pool": "locl", "resiliencePolicy": {"pool": "x"}, "jobs": [an_entry()]}
     assert problems("bundle", document) == [
-        ("spec.pool", 'no pool "locl" (did you mean local?)'),
-        ("spec.resiliencePolicy.pool", 'no pool "x"'),
+        ("spec.pool", 'pool "locl" not found (did you mean local?)'),
+        ("spec.resiliencePolicy.pool", 'pool "x" not found'),
     ]
 
 
@@ -155,8 +155,8 @@ def test_referenced_parameters_must_exist():
     entry = an_entry(command=command, backupParameterOverrides={"port": 1})
     document = {"pool": "local", "resiliencePolicy": {}, "jobs": [entry]}
     missing = [
-        ("spec.jobs[0].command[1]", 'no parameter "rate"'),
-        ("spec.jobs[0].command[2]", 'no parameter "port"'),
+        ("spec.jobs[0].command[1]", 'parameter "rate" is not defined'),
+        ("spec.jobs[0].command[2]", 'parameter "port" is not defined'),
     ]
     assert problems("bundle", document) == missing
     assert problems(
@@ -173,7 +173,7 @@ def test_a_stored_bundle_may_keep_its_dangling_parameter_references():
 def test_a_required_field_must_come_from_the_entry_or_its_template():
     entry = {"jobName": "encode", "requirements": {}}
     assert sorted(problems("bundle", {"pool": "local", "jobs": [entry]})) == [
-        ("spec.jobs[0].command", 'required (no template "encode" gives one)'),
+        ("spec.jobs[0].command", 'required (not provided by template "encode")'),
     ]
 
 
@@ -191,17 +191,19 @@ def test_a_template_in_another_project_is_ignored():
     template = {key: value for key, value in an_entry().items() if key != "jobName"}
     known = FakeCluster(templates={("other", "encode"): template})
     assert problems("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]}, known) == [
-        ("spec.jobs[0].command", 'required (no template "encode" gives one)')
+        ("spec.jobs[0].command", 'required (not provided by template "encode")')
     ]
 
 
 def test_a_template_named_explicitly_must_exist():
     entry = an_entry(template="video")
-    assert problems("bundle", {"pool": "local", "jobs": [entry]}) == [("spec.jobs[0].template", 'no template "video"')]
+    assert problems("bundle", {"pool": "local", "jobs": [entry]}) == [
+        ("spec.jobs[0].template", 'template "video" not found')
+    ]
 
 
 def test_a_nodes_pool_and_tier_must_exist():
-    assert problems("node", {"pool": "nowhere"}) == [("spec.pool", 'no pool "nowhere"')]
+    assert problems("node", {"pool": "nowhere"}) == [("spec.pool", 'pool "nowhere" not found')]
     assert problems("node", {"pool": "local", "tier": "cloud"}) == [("spec.tier", 'pool "local" has no tier "cloud"')]
     check(Ref("node", "x"), spec_of("node", {"pool": "local", "tier": "own"}), NOTHING_ELSE)
 
@@ -209,7 +211,7 @@ def test_a_nodes_pool_and_tier_must_exist():
 def test_a_spare_nodes_templates_must_exist_unless_already_referenced():
     known = FakeCluster(templates={("tv", "encode"): {}})
     document = {"pool": "local", "spare": {"warmFor": ["encode"], "reservedFor": ["nope"]}}
-    errors = [("spec.spare.reservedFor[0]", 'no template "nope"')]
+    errors = [("spec.spare.reservedFor[0]", 'template "nope" not found')]
     assert problems("node", document, known) == errors
     check(Ref("node", "x"), spec_of("node", document), replace(known, before=spec_of("node", document)))
     plain = spec_of("node", {"pool": "local"})
@@ -221,7 +223,7 @@ def test_on_disconnect_stop_requires_a_long_enough_lost_timeout():
     assert problems("bundle", {"pool": "local", "jobs": [an_entry(onDisconnect="stop")]}, short_timeout) == [
         (
             "spec.jobs[0].onDisconnect",
-            "`stop` needs 20s before a node is lost, but lostSeconds of pool local is 20.5",
+            "`stop` needs 20s before a node is declared lost, but pool local has lostSeconds 20.5",
         )
     ]
     for rule, known in (("hold", short_timeout), ("replace", short_timeout), ("stop", NOTHING_ELSE)):
@@ -239,7 +241,10 @@ def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
     assert [(error.path, error.message) for error in raised.value.errors] == [
         (
             "spec.disconnect.lostSeconds",
-            "must be at least 21: x/primary/encode has onDisconnect `stop`, which needs 20s before a node is lost",
+            (
+                "must be at least 21: x/primary/encode has onDisconnect `stop`, "
+                "which needs 20s before a node is declared lost"
+            ),
         )
     ]
     check(Ref("pool", "local"), spec_of("pool", short_timeout), NOTHING_ELSE)
@@ -272,7 +277,7 @@ def test_a_co_located_group_shares_the_per_node_limit_on_device_requests():
 @pytest.mark.parametrize("kind", ["drain", "interruption"])
 def test_a_drain_or_interruption_must_be_named_after_an_existing_node(kind):
     assert problems(kind, {"node": "y"}) == [("spec.node", f'must be "x", the name of the {kind}')]
-    assert problems(kind, {"node": "x"}) == [("spec.node", 'no node "x"')]
+    assert problems(kind, {"node": "x"}) == [("spec.node", 'node "x" not found')]
     check(Ref(kind, "x"), spec_of(kind, {"node": "x"}), FakeCluster(before=spec_of("node", {"pool": "local"})))
 
 
@@ -282,8 +287,8 @@ def test_run_time_requires_a_schedule_and_restart_always_conflicts_with_one():
     always = an_entry(jobName="other", schedule=nightly, restartOn="always")
     document = {"pool": "local", "jobs": [timed, always]}
     assert problems("bundle", document) == [
-        ("spec.jobs[0].command[1]", "${run.time} has a value only in jobs with a schedule"),
-        ("spec.jobs[1].restartOn", "always contradicts the schedule, which starts the job again"),
+        ("spec.jobs[0].command[1]", "${run.time} is only available in jobs with a schedule"),
+        ("spec.jobs[1].restartOn", "`always` cannot be combined with a schedule, which restarts the job"),
     ]
     stored = spec_of("bundle", document)
     check(Ref("bundle", "x", "default"), stored.model_copy(update={"priority": 5}), FakeCluster(before=stored))
@@ -307,8 +312,8 @@ REQUIREMENTS = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare"}
         ("${job.web-2.address}", None),
         ("${job.web.all}", '${job.web.all} has no value: job "web" has no requiredHostPorts'),
         ("${job.web.port}", '${job.web.port} has no value: job "web" has no requiredHostPorts'),
-        ("${job.dbx.address}", 'no job "dbx" (did you mean db?)'),
-        ("${job.web-2.all}", 'no job "web-2" (did you mean web?)'),
+        ("${job.dbx.address}", 'job "dbx" not found (did you mean db?)'),
+        ("${job.web-2.all}", 'job "web-2" not found (did you mean web?)'),
     ],
 )
 def test_a_reference_to_a_job_needs_that_job_and_its_port(text, problem):
@@ -325,14 +330,14 @@ def test_a_reference_to_a_missing_job_in_another_bundle_is_only_a_warning():
     spec = spec_of(
         "bundle", bundle_with_references("${job.shop/db.address}", "${job.shop/db.port}", "${job.shop/api-2.address}")
     )
-    where, waits = "spec.jobs[0].command", "the job waits for the address of"
+    where, consequence = "spec.jobs[0].command", "the job will wait for the address of"
     assert check(Ref("bundle", "x", "default"), spec, NOTHING_ELSE) == [
-        f'{where}[1]: there is no bundle "shop" yet; {waits} shop/db',
-        f'{where}[3]: there is no bundle "shop" yet; {waits} shop/api-2',
+        f'{where}[1]: bundle "shop" does not exist yet; {consequence} shop/db',
+        f'{where}[3]: bundle "shop" does not exist yet; {consequence} shop/api-2',
     ]
     shop = FakeCluster(bundles={("default", "shop"): {"jobs": [{"jobName": "api", "count": 2}]}})
     assert check(Ref("bundle", "x", "default"), spec, shop) == [
-        f"{where}[1]: there is no job shop/db yet; {waits} shop/db"
+        f"{where}[1]: job shop/db does not exist yet; {consequence} shop/db"
     ]
 
 
@@ -343,20 +348,20 @@ def a_service(**fields):
 
 def test_a_node_service_job_is_checked_like_a_bundle_job():
     check(Ref("node-service", "x"), spec_of("node-service", a_service()), NOTHING_ELSE)
-    assert problems("node-service", a_service(pool="nope", tiers=["own"])) == [("spec.pool", 'no pool "nope"')]
-    assert problems("node-service", a_service(tiers=["own", "spot"])) == [("spec.tiers[1]", 'no tier "spot"')]
+    assert problems("node-service", a_service(pool="nope", tiers=["own"])) == [("spec.pool", 'pool "nope" not found')]
+    assert problems("node-service", a_service(tiers=["own", "spot"])) == [("spec.tiers[1]", 'tier "spot" not found')]
     secret = {"secretEnv": {"KEY": {"secret": "s", "key": "k"}}}
     assert problems("node-service", a_service(job=secret)) == [
         ("spec.job.secretEnv.KEY", "secret not found: s has no key k")
     ]
     assert problems("node-service", a_service(job={"command": ["ship", "${param.x}"]})) == [
-        ("spec.job.command[1]", 'no parameter "x"')
+        ("spec.job.command[1]", 'parameter "x" is not defined')
     ]
 
 
 @pytest.mark.parametrize("text", ["${job.site/web.address}", "${job.web.port} ${job.site/web.address}"])
 def test_a_node_service_cannot_reference_job_addresses(text):
-    message = "node services cannot use addresses of jobs"
+    message = "node services cannot reference job addresses"
     assert problems("node-service", a_service(job={"command": ["ship", text]})) == [("spec.job.command[1]", message)]
     assert problems("node-service", a_service(job={"env": {"TO": text}})) == [("spec.job.env.TO", message)]
 
@@ -380,9 +385,9 @@ class ClusterWithResource(FakeCluster):
 
 def test_a_node_service_and_a_bundle_cannot_have_the_same_name():
     """Their jobs would be in the same project."""
-    taken = "bundle/x in project default has this name, and its jobs too"
+    taken = "already in use by bundle/x in project default; their job names would collide"
     assert problems("node-service", a_service(), ClusterWithResource()) == [("metadata.name", taken)]
-    taken = "node-service/x has this name, and its jobs are in project default too"
+    taken = "already in use by node-service/x, whose jobs are also in project default"
     known = ClusterWithResource(existing=("node-service", "x", ""))
     assert problems("bundle", {"pool": "local", "jobs": [an_entry()]}, known) == [("metadata.name", taken)]
 

@@ -59,14 +59,14 @@ STOP = replace(START, key="stop/1/1", kind="StopJob", request={"instance": "i"})
 class Stream:
     """A fake agent stream that records commands and passes each to a callback on another thread."""
 
-    def __init__(self, answer: Callable[[Command], None] = lambda _command: None) -> None:
+    def __init__(self, respond: Callable[[Command], None] = lambda _command: None) -> None:
         self.sent: list[Command] = []
         self.closed: list[str] = []
-        self._answer = answer
+        self._respond = respond
 
     def deliver(self, command: Command) -> None:
         self.sent.append(command)
-        threading.Thread(target=self._answer, args=(command,)).start()
+        threading.Thread(target=self._respond, args=(command,)).start()
 
     def close(self, reason: str) -> None:
         self.closed.append(reason)
@@ -127,15 +127,15 @@ def test_the_driver_declares_retry_safety_for_every_supported_kind():
 
 
 @pytest.mark.parametrize(
-    ("answer", "applied"),
+    ("response", "applied"),
     [
         (Applied("u:start/1/1", {"pid": 7}), Applied("i", {"pid": 7})),
         (Rejected("no", "JOB_REJECTED_NO_CAPACITY"), Rejected("no", "JOB_REJECTED_NO_CAPACITY")),
         (Deferred("busy", 5.0), Deferred("busy", 5.0)),
     ],
 )
-def test_the_agents_response_becomes_the_effect_result(answer: Any, applied: Any):
-    connections, stream = connected(answer)
+def test_the_agents_response_becomes_the_effect_result(response: Any, applied: Any):
+    connections, stream = connected(response)
     assert AgentDriver(connections).apply(START) == applied
     [command] = stream.sent
     assert isinstance(command, StartJob)
@@ -149,7 +149,7 @@ def a_step(kind: str, **request: Any) -> EffectRecord:
 
 @pytest.mark.req("F317", "F318", "F319")
 @pytest.mark.parametrize(
-    ("effect", "answer", "applied", "sent"),
+    ("effect", "response", "applied", "sent"),
     [
         (a_step("PauseOutput", payload="p"), Applied("7"), Applied("7"), ("pause", "p")),
         (a_step("ApplyPosition", payload="7"), Applied("x"), Applied("i"), ("apply", "7")),
@@ -158,9 +158,9 @@ def a_step(kind: str, **request: Any) -> EffectRecord:
     ids=["pause", "apply", "resume"],
 )
 def test_a_handover_forwards_payloads_and_returns_the_position(
-    effect: EffectRecord, answer: Any, applied: Applied, sent: Any
+    effect: EffectRecord, response: Any, applied: Applied, sent: Any
 ):
-    connections, stream = connected(answer)
+    connections, stream = connected(response)
     assert AgentDriver(connections).apply(effect) == applied
     assert stream.sent == [Handover("u:step/3", "f", "i", sent[0], 3, sent[1])]
 
@@ -172,7 +172,9 @@ def test_a_handover_step_is_resent_unless_the_instance_to_resume_has_exited():
     assert driver.observe(a_step("PauseOutput", payload=""), FakeReader(instance("ready"))) == Absent()
     assert driver.observe(resume, FakeReader(instance("ready"))) == Absent()
     assert driver.observe(resume, FakeReader(instance("exited"))) == Applied("i")
-    assert AgentDriver(Connections()).observe(resume, FakeReader(instance("ready"))) == Unknown("node-a is silent")
+    assert AgentDriver(Connections()).observe(resume, FakeReader(instance("ready"))) == Unknown(
+        "node-a is not responding"
+    )
 
 
 def test_a_start_forwards_the_takes_over_flag():
@@ -196,17 +198,17 @@ def test_an_effect_for_a_disconnected_node_is_deferred():
 def test_nothing_is_sent_on_a_stream_that_the_server_closed():
     """The command was definitely not delivered, so it can be retried when the node reconnects."""
     connections, stream = connected(Applied("done"))
-    connections.close("say again what runs")
-    assert AgentDriver(connections).apply(START) == Deferred("node-a is connecting again", 5.0)
+    connections.close("report the running instances again")
+    assert AgentDriver(connections).apply(START) == Deferred("node-a is reconnecting", 5.0)
     connections.unregister("node-a", stream)
-    assert (AgentDriver(connections).apply(START), stream.sent) == (Deferred("node-a is connecting again", 5.0), [])
+    assert (AgentDriver(connections).apply(START), stream.sent) == (Deferred("node-a is reconnecting", 5.0), [])
     connections.register("node-a", Stream())
-    assert AgentDriver(connections, seconds=0.0).apply(START) == Unknown("node-a has not answered within 0s")
+    assert AgentDriver(connections, seconds=0.0).apply(START) == Unknown("node-a did not respond within 0s")
 
 
 def test_a_response_timeout_leaves_the_outcome_unknown():
     connections, _ = connected()
-    assert AgentDriver(connections, seconds=0.0).apply(START) == Unknown("node-a has not answered within 0s")
+    assert AgentDriver(connections, seconds=0.0).apply(START) == Unknown("node-a did not respond within 0s")
 
 
 def test_a_closed_or_replaced_stream_leaves_the_outcome_unknown():
@@ -214,11 +216,11 @@ def test_a_closed_or_replaced_stream_leaves_the_outcome_unknown():
     connections = Connections()
     stream = Stream(lambda _command: connections.unregister("node-a", stream))
     connections.register("node-a", stream)
-    assert AgentDriver(connections).apply(START) == Unknown("the stream ended before the answer came")
+    assert AgentDriver(connections).apply(START) == Unknown("the stream closed before a response arrived")
     older = Stream(lambda _command: connections.register("node-a", Stream()))
     connections.register("node-a", older)
-    assert AgentDriver(connections).apply(START) == Unknown("the stream ended before the answer came")
-    assert older.closed == ["the node has connected again"]
+    assert AgentDriver(connections).apply(START) == Unknown("the stream closed before a response arrived")
+    assert older.closed == ["the node has reconnected"]
 
 
 def test_unregistering_a_replaced_stream_keeps_the_node_connected():
@@ -236,13 +238,13 @@ def test_a_late_response_is_discarded():
 
 
 @pytest.mark.parametrize(
-    ("request_", "words"), [({"instance": "i"}, "the request cannot be read: 'project'"), ({}, "the request")]
+    ("request_", "prefix"), [({"instance": "i"}, "invalid request: 'project'"), ({}, "invalid request")]
 )
-def test_a_malformed_request_is_rejected(request_: dict[str, Any], words: str):
+def test_a_malformed_request_is_rejected(request_: dict[str, Any], prefix: str):
     connections, stream = connected(Applied("x"))
     result = AgentDriver(connections).apply(replace(START, request=request_ | {"spec": {}}))
     assert isinstance(result, Rejected)
-    assert (result.error.startswith(words), result.code, stream.sent) == (True, "JOB_REJECTED_INVALID_SPEC", [])
+    assert (result.error.startswith(prefix), result.code, stream.sent) == (True, "JOB_REJECTED_INVALID_SPEC", [])
 
 
 def test_a_missing_secret_defers_the_start():
@@ -285,14 +287,14 @@ def test_oversized_secret_variables_are_rejected_before_sending():
     effect = replace(START, request=START.request | {"spec": START.request["spec"] | {"secretEnv": secret_env}})
     result = AgentDriver(connections, secrets=lambda *_: "x" * 65536).apply(effect)
     assert isinstance(result, Rejected)
-    assert (result.error.startswith("secretEnv: its values have 1114112 bytes"), stream.sent) == (True, [])
+    assert (result.error.startswith("secretEnv: the values total 1114112 bytes"), stream.sent) == (True, [])
 
 
 @pytest.mark.parametrize(
     ("effect", "known", "seen"),
     [
         (START, FakeReader(), Absent()),
-        (START, FakeReader(instance("starting")), Unknown("node-a is still working on it")),
+        (START, FakeReader(instance("starting")), Unknown("node-a is still starting the instance")),
         (START, FakeReader(instance("running")), Applied("i", {"pid": 7})),
         (START, FakeReader(instance("exited")), Applied("i", {"pid": 7})),
         (PREPARE, FakeReader(), Absent()),
@@ -300,7 +302,7 @@ def test_oversized_secret_variables_are_rejected_before_sending():
         (PREPARE, FakeReader(instance("exited")), Applied("i", {"pid": 7})),
         (BEGIN, FakeReader(), Absent()),
         (BEGIN, FakeReader(instance("prepared")), Absent()),
-        (BEGIN, FakeReader(instance("starting")), Unknown("node-a is still working on it")),
+        (BEGIN, FakeReader(instance("starting")), Unknown("node-a is still starting the instance")),
         (BEGIN, FakeReader(instance("running")), Applied("i", {"pid": 7})),
         (STOP, FakeReader(), Applied("i")),
         (STOP, FakeReader(instance("prepared")), Absent()),
@@ -319,7 +321,7 @@ def test_an_unanswered_command_is_unknown_until_the_node_reconnects():
     connections, _ = connected()
     driver = AgentDriver(connections, seconds=0.0)
     driver.apply(START)
-    assert driver.observe(START, FakeReader()) == Unknown("node-a has not answered yet")
+    assert driver.observe(START, FakeReader()) == Unknown("node-a has not responded yet")
     connections.register("node-a", Stream())
     assert driver.observe(START, FakeReader()) == Absent()
 
@@ -327,8 +329,8 @@ def test_an_unanswered_command_is_unknown_until_the_node_reconnects():
 @pytest.mark.parametrize(
     ("phase", "seen"),
     [
-        ("running", Unknown("node-a is silent")),
-        ("silent", Unknown("node-a is silent")),
+        ("running", Unknown("node-a is not responding")),
+        ("silent", Unknown("node-a is not responding")),
         ("lost", Absent()),
         ("terminated", Absent()),
     ],
@@ -360,8 +362,8 @@ def test_a_command_for_a_deleted_node_is_resolved(effect: EffectRecord, seen: An
         ("replace", "replace", Absent()),
         ("stop", "stop", Absent()),
         ("stop", "replace", Absent()),
-        ("replace", "stop", Unknown("node-a is silent")),
-        ("hold", "hold", Unknown("node-a is silent")),
+        ("replace", "stop", Unknown("node-a is not responding")),
+        ("hold", "hold", Unknown("node-a is not responding")),
     ],
 )
 def test_a_start_on_a_lost_node_stays_unknown_if_the_job_must_not_run_twice(was: str, rule: str, seen: Any):

@@ -37,7 +37,7 @@ def test_a_new_or_changed_alert_sends_a_test():
     assert watch.ready == (
         "True",
         "Watching",
-        "0 open problems; last message at 1970-01-12T13:46:41Z, to ops@example.org, secret chat/hook",
+        "0 open problems; last message at 1970-01-12T13:46:41Z; recipients: ops@example.org, secret chat/hook",
     )
 
 
@@ -46,12 +46,15 @@ def test_a_problem_is_reported_once_after_its_delay_and_once_when_resolved(watch
     assert watch.after(29).run() == []
     (sent,) = watch.after(1).run()
     assert sent.request["subject"] == "rmctl: bundle/site NoCopyRunning"
-    assert sent.request["text"] == "- bundle/site since 1970-01-12T13:48:20Z: no copy runs\n  rmctl why bundle/site"
+    assert (
+        sent.request["text"]
+        == "- bundle/site since 1970-01-12T13:48:20Z: no replica is fully running\n  rmctl why bundle/site"
+    )
     assert watch.after(3600).run() == []
     watch.resolve("site")
     assert watch.run() == watch.after(599).run() == []
     (sent,) = watch.after(1).run()
-    assert sent.request["text"] == "Over:\n- bundle/site Available, after 1h"
+    assert sent.request["text"] == "Resolved:\n- bundle/site Available, after 1h"
     assert watch.after(3600).run() == []
 
 
@@ -101,7 +104,7 @@ def test_an_ongoing_problem_triggers_reminders(watch):
     watch.problem("site")
     watch.after(30).run()
     assert watch.after(23 * 3600).run() == []
-    assert watch.after(3600).text().startswith("Still there:\n- bundle/site since ")
+    assert watch.after(3600).text().startswith("Still open:\n- bundle/site since ")
     watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [OPS], "repeatHours": 0}))
     assert watch.after(1000 * 3600).run() == []
 
@@ -137,7 +140,7 @@ def test_a_resolution_is_resent_if_its_delivery_failed(watch):
         (lost,) = watch.after(3600).run(delivered=False)
         assert watch.run() == []
         watch.records[lost.key] = watch.record(lost, "rejected", "gave up after an hour")
-    assert watch.after(3600).text().startswith("Over:\n- bundle/site Available")
+    assert watch.after(3600).text().startswith("Resolved:\n- bundle/site Available")
     assert watch.after(3600).run() == []
 
 
@@ -176,12 +179,12 @@ def test_only_the_named_conditions_and_reasons_are_reported():
     ("spec", "message"),
     [
         ({"to": []}, "to: "),
-        ({"to": [{"mail": "ops"}]}, '"ops" is not a mail address'),
-        ({"to": [{"mail": "a@b\nBcc: c@d"}]}, "is not a mail address"),
-        ({"to": [OPS, {"mail": "a@["}]}, r'to\[1].mail: "a@\[" is not a mail address'),
-        ({"to": [{"mail": "a:b@example.org"}]}, "is not a mail address"),
-        ({"to": [{"mail": "a:b@example.org;"}]}, "is not a mail address"),
-        ({"to": [{"mail": "(" * 900 + "a@b"}]}, "is not a mail address"),
+        ({"to": [{"mail": "ops"}]}, '"ops" is not a valid email address'),
+        ({"to": [{"mail": "a@b\nBcc: c@d"}]}, "is not a valid email address"),
+        ({"to": [OPS, {"mail": "a@["}]}, r'to\[1].mail: "a@\[" is not an email address'),
+        ({"to": [{"mail": "a:b@example.org"}]}, "is not an email address"),
+        ({"to": [{"mail": "a:b@example.org;"}]}, "is not an email address"),
+        ({"to": [{"mail": "(" * 900 + "a@b"}]}, "is not an email address"),
         ({"to": [OPS | {"format": "slack"}]}, "applies only to a url"),
         ({"to": [{}]}, "expected either mail or url"),
         ({"to": [OPS], "selector": "team in"}, "selector: "),
@@ -210,7 +213,9 @@ def test_a_flapping_problem_is_reported_once_and_resolved_once(watch):
         watch.resolve("site")
         subjects += [effect.request["subject"] for _ in range(30) for effect in watch.after(10).run()]
     assert subjects == ["rmctl: bundle/site NoCopyRunning"]
-    assert [effect.request["subject"] for effect in watch.after(310).run()] == ["rmctl: over: bundle/site Available"]
+    assert [effect.request["subject"] for effect in watch.after(310).run()] == [
+        "rmctl: resolved: bundle/site Available"
+    ]
 
 
 def test_a_message_counts_as_sent_only_once_it_is_delivered():

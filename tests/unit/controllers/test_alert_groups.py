@@ -55,19 +55,21 @@ def test_a_job_that_crashes_until_it_breaks_its_bundle_is_one_problem(watch):
     assert notifications(watch) == (["job/site/primary/web RepeatedExit"], ["trigger 4"])
     break_bundle(watch)
     assert notifications(watch) == ([], [])
-    assert notifications(watch.after(DAY)) == (["1 still there"], ["trigger 4"])
+    assert notifications(watch.after(DAY)) == (["1 still open"], ["trigger 4"])
     watch.problems.clear()
-    assert notifications(watch) == (["over: job/site/primary/web CrashLooping"], ["resolve 4"])
+    assert notifications(watch) == (["resolved: job/site/primary/web CrashLooping"], ["resolve 4"])
 
 
 def test_an_unschedulable_job_is_reported_once_with_the_cause(watch):
     job_problem(watch, "web", "Unschedulable", "NoFit")
     watch.problem("site")
     mail, _ = watch.after(30).run()
-    assert mail.request["text"].endswith(": no copy runs; job/site/primary/web: exit 1\n  rmctl why bundle/site")
+    assert mail.request["text"].endswith(
+        ": no replica is fully running; job/site/primary/web: exit 1\n  rmctl why bundle/site"
+    )
     assert notifications(watch) == ([], [])
     watch.problems.clear()
-    assert notifications(watch) == (["over: bundle/site Available"], ["resolve 4"])
+    assert notifications(watch) == (["resolved: bundle/site Available"], ["resolve 4"])
 
 
 def test_an_outage_is_reported_if_the_known_problem_does_not_explain_it(watch):
@@ -78,7 +80,7 @@ def test_an_outage_is_reported_if_the_known_problem_does_not_explain_it(watch):
     assert notifications(watch) == (["bundle/site NoCopyRunning"], ["trigger 6"])
     watch.resolve("site")
     watch.resolve("site.primary.web")
-    assert notifications(watch) == (["over: bundle/site Available"], ["resolve 6"])
+    assert notifications(watch) == (["resolved: bundle/site Available"], ["resolve 6"])
 
 
 def test_a_problem_that_outlasts_an_outage_is_reported_afterwards(watch):
@@ -87,7 +89,7 @@ def test_a_problem_that_outlasts_an_outage_is_reported_afterwards(watch):
     notifications(watch)
     watch.resolve("site")
     assert notifications(watch) == (
-        ["over: bundle/site Available", "job/site/primary/web-2 NoFit"],
+        ["resolved: bundle/site Available", "job/site/primary/web-2 NoFit"],
         ["resolve 4", "trigger 8"],
     )
 
@@ -122,7 +124,7 @@ def test_a_problem_stored_without_a_group_is_assigned_one(watch):
 
 def test_the_text_states_the_cause_once_and_its_commands_name_the_project(watch):
     for number in range(11):
-        message, unready = "web: exit 1. Fix it, then `rmctl restart bundle/b`", "is broken by web: exit 1"
+        message, unready = "web: exit 1. Fix it, then `rmctl restart bundle/b`", "is broken because web failed: exit 1"
         ref = Ref("bundle", f"b{number}", "shop")
         watch.problems.append(Problem(ref, ref.name, "Stalled", "RestartCeiling", message, 0.0, {}, unready))
     mail, _ = watch.run()

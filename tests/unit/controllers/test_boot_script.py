@@ -261,8 +261,8 @@ def test_a_url_that_curl_cannot_download_is_rejected(url: str) -> None:
         ({"install": {**INSTALL, "sha256": "a" * 63}}, "install.sha256", "expected 64 hexadecimal digits"),
         ({"install": {**INSTALL, "sha256": "a" * 64 + "\n"}}, "install.sha256", "expected 64 hexadecimal digits"),
         ({"setup": f"echo {JOIN_TOKEN}"}, "setup", "must not contain {joinToken}"),
-        ({"setup": "é" * 6000}, "setup", "the user data would take up to 18148 bytes, but the limit is 16384"),
-        ({"setup": "'" * 3000}, "setup", "the user data would take up to 21148 bytes"),
+        ({"setup": "é" * 6000}, "setup", "the user data could be up to 18148 bytes, but the limit is 16384"),
+        ({"setup": "'" * 3000}, "setup", "the user data could be up to 21148 bytes"),
     ],
 )
 def test_invalid_boot_settings_are_rejected(machine: dict[str, Any], field: str, start: str) -> None:

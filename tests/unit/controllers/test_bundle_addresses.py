@@ -133,7 +133,7 @@ def test_an_unresolved_new_reference_does_not_stop_the_running_job() -> None:
     assert stage.condition_tuple() == (
         "False",
         "NoFit",
-        "2 of 3 jobs run, 1 waits; ch/primary/web waits for the address of cache",
+        "2 of 3 jobs running, 1 waiting; ch/primary/web is waiting for the address of cache",
     )
     refresh_peers(placed(stage, cache="node-c")).run()
     assert peers(stage) == {"cache": "10.0.0.c", "db": "10.0.0.a:5432"}
@@ -249,7 +249,8 @@ def test_a_ready_list_requires_a_reload_signal() -> None:
     with pytest.raises(Invalid) as caught:
         expand("ch", spec, {})
     assert str(caught.value.errors[0]) == (
-        "spec.jobs[1].files.up.ready: true requires reloadSignal (HUP, USR1 or USR2), which announces a changed list"
+        "spec.jobs[1].files.up.ready: `true` requires reloadSignal (HUP, USR1 or USR2), "
+        "which notifies the job when the list changes"
     )
 
 

@@ -52,7 +52,7 @@ def run(store: Store, name: str, document: Document) -> None:
         for expanded in expand(name, bundle.spec, {}):
             ref = Ref("job", expanded.key.wire, "default")
             job = resources.create(tx, ref, expanded.document, labels=expanded.labels, owner=bundle.uid)
-            ready = condition("Ready", True, "Running", "runs on a")
+            ready = condition("Ready", True, "Running", "is running on a")
             resources.replace_status(
                 tx,
                 job,

@@ -30,7 +30,7 @@ def test_jobs_are_created_once() -> None:
     assert "active" not in child.spec
     assert decision.finalizers == (JOBS_FINALIZER,)
     assert [e.type for e in decision.events] == ["BundleUpdated"]
-    assert stage.condition_tuple() == ("False", "Starting", "0 of 2 jobs run")
+    assert stage.condition_tuple() == ("False", "Starting", "0 of 2 jobs running")
     decision = stage.run()
     assert (decision.children, decision.finalizers, decision.events) == ((), None, ())
 
@@ -38,8 +38,8 @@ def test_jobs_are_created_once() -> None:
 def test_a_bundle_is_ready_when_all_its_jobs_are() -> None:
     stage = BundleStage.of(a_job_entry("a"), a_job_entry("b"), resiliencePolicy={}).up()
     status = stage.bundle.status
-    assert stage.condition_tuple() == ("True", "AllRunning", "4 of 4 jobs run")
-    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple() == ("True", "AllRunning", "4 of 4 jobs running")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
     assert stage.condition_tuple("Stalled") is None
     assert (status.state, status.replica_count, status.jobs.total, status.jobs.running) == ("live", 2, 4, 4)
     assert (status.rollout.phase, status.rollout.updated, status.rollout.total) == ("idle", 4, 4)
@@ -51,30 +51,30 @@ def test_the_ready_message_includes_zones_and_restarts() -> None:
     assert stage.condition_tuple() == (
         "True",
         "AllRunning",
-        "2 of 2 jobs run; 2 restarts in the last hour; primary zone-b, backup zone-c",
+        "2 of 2 jobs running; 2 restarts in the last hour; primary zone-b, backup zone-c",
     )
 
 
 @pytest.mark.parametrize(
-    ("phase", "ready", "said"),
+    ("phase", "ready", "expected"),
     [
-        ("starting", (False, "Starting"), ("False", "Starting", "0 of 1 job runs")),
-        ("pending", (False, "NoFit"), ("False", "NoFit", "0 of 1 job runs, 1 waits")),
-        ("backoff", (False, "Recovering"), ("False", "Recovering", "0 of 1 job runs")),
-        ("running", (False, "NotReady"), ("False", "Recovering", "0 of 1 job runs")),
-        ("backoff", (False, "CrashLooping"), ("False", "CrashLooping", "0 of 1 job runs")),
-        ("running", (None, "NodeSilent"), ("Unknown", "NodeSilent", "0 of 1 job runs")),
-        ("dormant", (True, "Dormant"), ("True", "Dormant", "is stopped: `rmctl start ch/primary/web` starts it")),
-        ("completed", (True, "Completed"), ("True", "Completed", "its job completed")),
+        ("starting", (False, "Starting"), ("False", "Starting", "0 of 1 job running")),
+        ("pending", (False, "NoFit"), ("False", "NoFit", "0 of 1 job running, 1 waiting")),
+        ("backoff", (False, "Recovering"), ("False", "Recovering", "0 of 1 job running")),
+        ("running", (False, "NotReady"), ("False", "Recovering", "0 of 1 job running")),
+        ("backoff", (False, "CrashLooping"), ("False", "CrashLooping", "0 of 1 job running")),
+        ("running", (None, "NodeSilent"), ("Unknown", "NodeSilent", "0 of 1 job running")),
+        ("dormant", (True, "Dormant"), ("True", "Dormant", "is stopped: run `rmctl start ch/primary/web` to start it")),
+        ("completed", (True, "Completed"), ("True", "Completed", "job completed")),
     ],
 )
 def test_the_worst_job_state_determines_the_ready_reason(
-    phase: str, ready: tuple[bool | None, str], said: tuple[str, str, str]
+    phase: str, ready: tuple[bool | None, str], expected: tuple[str, str, str]
 ) -> None:
     stage = BundleStage.of()
     stage.run()
     stage.job("ch.primary.web", phase, ready).run()
-    assert stage.condition_tuple() == said
+    assert stage.condition_tuple() == expected
 
 
 def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
@@ -82,11 +82,15 @@ def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
     stage.run()
     restarts = Restarts(last_hour=5, ceiling=6)
     stage.job("ch.primary.web", "backoff", (False, "CrashLooping"), restarts=restarts, owes_restart=True).run()
-    assert stage.condition_tuple() == ("False", "CrashLooping", "0 of 1 job runs; one more exit breaks it")
+    assert stage.condition_tuple() == (
+        "False",
+        "CrashLooping",
+        "0 of 1 job running; one more exit will break the bundle",
+    )
 
 
 @pytest.mark.parametrize(
-    ("primary", "backup", "said"),
+    ("primary", "backup", "expected"),
     [
         (("running", (True, "Running")), ("backoff", (False, "Recovering")), ("True", "PrimaryRunning")),
         (("backoff", (False, "Recovering")), ("running", (True, "Running")), ("True", "BackupRunning")),
@@ -95,19 +99,19 @@ def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
         (("dormant", (True, "Dormant")), ("dormant", (True, "Dormant")), None),
     ],
 )
-def test_available_requires_one_complete_replica(primary: Any, backup: Any, said: tuple[str, str] | None) -> None:
+def test_available_requires_one_complete_replica(primary: Any, backup: Any, expected: tuple[str, str] | None) -> None:
     stage = BundleStage.of(resiliencePolicy={})
     stage.run()
     stage.job("ch.primary.web", *primary).job("ch.backup.web", *backup).run()
     available = stage.condition_tuple("Available")
-    assert (None if available is None else available[:2]) == said
+    assert (None if available is None else available[:2]) == expected
 
 
 def test_a_non_essential_job_does_not_affect_availability() -> None:
     stage = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False}))
     stage.run()
     stage.job("ch.primary.a").job("ch.primary.b", "backoff", (False, "Recovering")).run()
-    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
 
 
 @pytest.mark.req("F139", "F142", "F143", "F379")
@@ -126,10 +130,10 @@ def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_pla
         "ch.backup.web": True,
     }
     message = CEILING.partition(": ")[2]
-    assert stage.condition_tuple() == ("False", "Broken", f"is broken by ch/primary/web: {message}")
+    assert stage.condition_tuple() == ("False", "Broken", f"is broken because ch/primary/web failed: {message}")
     advice = "Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`"
     assert stage.condition_tuple("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
-    assert stage.condition_tuple("Available") == ("True", "BackupRunning", "the backup copy runs")
+    assert stage.condition_tuple("Available") == ("True", "BackupRunning", "the backup replica is running")
 
 
 def test_a_bundle_stays_broken_regardless_of_reconcile_order() -> None:
@@ -185,7 +189,7 @@ def test_a_failed_non_essential_job_does_not_break_the_bundle() -> None:
     stage.mark_failed("ch.primary.b", CEILING)
     decision = stage.run()
     assert (stage.bundle.status.state, decision.children) == ("live", ())
-    assert stage.condition_tuple() == ("False", "JobDropped", "1 of 2 jobs run, 1 dropped; given up: ch/primary/b")
+    assert stage.condition_tuple() == ("False", "JobDropped", "1 of 2 jobs running, 1 failed; failed: ch/primary/b")
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "JobDropped")
@@ -233,7 +237,10 @@ def test_starting_a_job_in_one_replica_leaves_the_other_dormant() -> None:
     job = stage.jobs["ch.primary.web"]
     document = {**job.document, "active": True}
     stage.jobs["ch.primary.web"] = replace(job, document=document, spec=JobSpec.model_validate(document), generation=2)
-    assert (stage.run().children, stage.condition_tuple()) == ((), ("False", "Starting", "0 of 2 jobs run, 2 dormant"))
+    assert (stage.run().children, stage.condition_tuple()) == (
+        (),
+        ("False", "Starting", "0 of 2 jobs running, 2 dormant"),
+    )
     assert [stage.jobs[f"ch.{role}.web"].spec.active for role in ("primary", "backup")] == [True, False]
 
 
@@ -267,10 +274,10 @@ def test_a_deleted_template_stalls_the_bundle_and_leaves_its_jobs_running() -> N
     stage.templates.clear()
     decision = stage.run()
     assert decision.children == ()
-    problem = 'spec.jobs[0].command: required (no template "web" gives one)'
+    problem = 'spec.jobs[0].command: required (not provided by template "web")'
     assert stage.condition_tuple() == ("False", "RollingOut", f"cannot be expanded into jobs: {problem}")
     assert stage.condition_tuple("Stalled") == ("True", "InvalidSpec", problem)
-    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
 
 
 def test_a_template_change_updates_the_jobs_that_use_it() -> None:

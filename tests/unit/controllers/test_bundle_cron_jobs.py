@@ -22,7 +22,7 @@ def test_a_bundle_of_only_cron_jobs_is_ready_and_has_no_available_condition() ->
     for name in ("ch.primary.dump", "ch.primary.tidy"):
         finish_run(stage, name)
     stage.run()
-    assert stage.condition_tuple() == ("True", "Scheduled", "2 jobs by the clock")
+    assert stage.condition_tuple() == ("True", "Scheduled", "2 cron jobs")
     assert stage.condition_tuple("Available") is None
 
 
@@ -33,9 +33,9 @@ def test_a_failed_run_is_reported_without_breaking_the_bundle() -> None:
     assert stage.condition_tuple() == (
         "True",
         "AllRunning",
-        "1 of 1 job runs, 1 job by the clock; last run failed: dump",
+        "1 of 1 job running, 1 cron job; last run failed: dump",
     )
-    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
 
 
 def test_cron_jobs_are_unaffected_by_a_bundle_restart_or_a_broken_bundle() -> None:

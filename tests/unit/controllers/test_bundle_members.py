@@ -32,7 +32,7 @@ def test_members_are_updated_one_at_a_time() -> None:
     stage = three_members().change(a_job_entry(count=3, command=["new"]))
     stage.run()
     assert (changed(stage), stage.bundle.status.rollout.phase) == (["primary.web"], "primary")
-    assert stage.condition_tuple() == ("False", "RollingOut", "0 of 3 jobs run the new spec")
+    assert stage.condition_tuple() == ("False", "RollingOut", "0 of 3 jobs updated")
     stage.mark_observed().job("ch.primary.web", "starting", (False, "Starting")).run()
     assert changed(stage) == ["primary.web"]
     stage.job("ch.primary.web", node="node-a").run()
@@ -41,7 +41,7 @@ def test_members_are_updated_one_at_a_time() -> None:
     stage.job("ch.primary.web-3", node="node-c").run()
     assert (stage.bundle.status.rollout.phase, stage.condition_tuple()) == (
         "idle",
-        ("True", "AllRunning", "3 of 3 jobs run"),
+        ("True", "AllRunning", "3 of 3 jobs running"),
     )
 
 
@@ -100,7 +100,7 @@ def test_the_ready_timeout_halts_the_rollout_and_resets_with_each_ready_member()
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[1] == "RolloutFailed"
-    why = "ch/primary/web-2: not ready with the new spec within 1m: said by its controller; 1 of 3 jobs unchanged"
+    why = "ch/primary/web-2: not ready with the new spec within 1m: reported by its controller; 1 of 3 jobs unchanged"
     assert stalled[2].startswith(why)
     assert changed(stage) == ["primary.web", "primary.web-2"]
     stage.job("ch.primary.web-2").run()
@@ -112,7 +112,7 @@ def test_a_member_that_fails_with_the_new_spec_halts_the_rollout_without_breakin
     stage.run()
     stage.mark_observed().mark_failed("ch.primary.web", CEILING).run()
     assert (changed(stage), stage.bundle.status.state) == (["primary.web"], "live")
-    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
 
 
 def test_scaling_down_deletes_the_highest_numbered_members() -> None:
@@ -126,7 +126,7 @@ def test_the_status_counts_the_members_of_both_replicas() -> None:
     stage = three_members(a_job_entry("db"), resiliencePolicy={})
     assert stage.bundle.status.members == {"web": MemberCounts(wanted=6, ready=6)}
     stage.job("ch.backup.web-2", "pending", (False, "NoFit")).run()
-    assert stage.condition_tuple() == ("False", "NoFit", "7 of 8 jobs run, 1 waits; 5 of 6 web ready")
+    assert stage.condition_tuple() == ("False", "NoFit", "7 of 8 jobs running, 1 waiting; 5 of 6 web ready")
     assert BundleStage.of().up().bundle.status.members == {}
 
 
@@ -146,11 +146,12 @@ def test_all_members_on_one_node_are_reported_until_one_leaves() -> None:
     assert stage.condition_tuple("ResilienceDegraded") is None
     stage.all(node="node-a").run()
     why = (
-        "SameNode: ch/primary/web to web-3 are all on node-a. `rmctl migrate ch/primary/web-3` looks for a better place"
+        "SameNode: ch/primary/web through web-3 are all on node-a. "
+        "Run `rmctl migrate ch/primary/web-3` to find a better node"
     )
     assert stage.condition_tuple("ResilienceDegraded") == ("True", "SameNode", why)
     stage.job("ch.primary.web-3", node="node-b").run()
-    spread = "the jobs of each entry with count are on several nodes"
+    spread = "the jobs of each entry with count are spread across nodes"
     assert stage.condition_tuple("ResilienceDegraded") == ("False", "Compliant", spread)
 
 

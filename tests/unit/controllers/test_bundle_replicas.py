@@ -59,10 +59,10 @@ def test_resilience_degraded_clears_once_the_replicas_are_separated() -> None:
     assert stage.condition_tuple("ResilienceDegraded") == (
         "True",
         "SameNode",
-        "SameNode: both copies are in node a. `rmctl migrate ch/backup/web` looks for a better place",
+        "SameNode: both replicas share node a. Run `rmctl migrate ch/backup/web` to find a better node",
     )
     stage.job("ch.backup.web", node="b").run()
-    assert stage.condition_tuple("ResilienceDegraded") == ("False", "Compliant", "both copies comply with the policy")
+    assert stage.condition_tuple("ResilienceDegraded") == ("False", "Compliant", "both replicas comply with the policy")
 
 
 def test_a_backup_that_is_not_running_is_reported_after_a_placement_attempt() -> None:

@@ -38,7 +38,7 @@ def test_the_primary_is_updated_only_after_the_backup_is_ready() -> None:
     stage.run()
     assert commands(stage) == {"backup": NEW, "primary": OLD}
     assert stage.bundle.status.rollout.phase == "backup"
-    assert stage.condition_tuple() == ("False", "RollingOut", "0 of 2 jobs run the new spec")
+    assert stage.condition_tuple() == ("False", "RollingOut", "0 of 2 jobs updated")
     assert (stage.run().children, commands(stage)) == ((), {"backup": NEW, "primary": OLD})
     stage.mark_observed().job("ch.backup.web")
     stage.run()
@@ -47,7 +47,7 @@ def test_the_primary_is_updated_only_after_the_backup_is_ready() -> None:
     stage.job("ch.primary.web").run()
     assert (stage.bundle.status.rollout.phase, stage.condition_tuple()) == (
         "idle",
-        ("True", "AllRunning", "2 of 2 jobs run"),
+        ("True", "AllRunning", "2 of 2 jobs running"),
     )
 
 
@@ -55,7 +55,7 @@ def test_available_does_not_flap_during_a_rollout() -> None:
     stage = changed()
     for _ in range(3):
         stage.run()
-        assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+        assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
 
 
 def test_a_backup_that_is_not_ready_in_time_halts_the_rollout() -> None:
@@ -68,7 +68,9 @@ def test_a_backup_that_is_not_ready_in_time_halts_the_rollout() -> None:
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "RolloutFailed")
-    assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m: said by its controller; 1 of 2")
+    assert stalled[2].startswith(
+        "ch/backup/web: not ready with the new spec within 1m: reported by its controller; 1 of 2"
+    )
 
 
 def test_a_backup_that_fails_with_the_new_spec_halts_the_rollout() -> None:
@@ -118,11 +120,9 @@ def test_an_unschedulable_backup_is_reported_with_advice() -> None:
     unfit = "no node fits: 1 node has 0 vcpu free, 1 needed"
     stage.mark_observed().job("ch.backup.web", "pending", (False, "NoFit"), unfit=unfit)
     stage.run()
-    advice = (
-        "`rmctl why job/ch/backup/web` suggests a way out; under update.strategy allAtOnce the primary does not wait"
-    )
-    why = f"ch/backup/web has no place: {unfit}. {advice}"
-    held = f"1 of 2 jobs run, 1 waits; the primary keeps its old spec until the backup is ready: {why}"
+    advice = "`rmctl why job/ch/backup/web` suggests a fix; with update.strategy allAtOnce, the primary does not wait"
+    why = f"ch/backup/web is unschedulable: {unfit}. {advice}"
+    held = f"1 of 2 jobs running, 1 waiting; the primary keeps its old spec until the backup is ready: {why}"
     assert stage.condition_tuple() == ("False", "NoFit", held)
     stage.now += 60
     stage.run()
@@ -135,13 +135,15 @@ def test_an_unschedulable_backup_is_reported_with_advice() -> None:
 def test_a_deletion_blocked_by_an_unresponsive_node_suggests_a_remedy() -> None:
     stage = BundleStage.of().up()
     stage.bundle = replace(stage.bundle, deletion_timestamp=stage.now)
-    cause = "stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
+    cause = "stopping on node-a, which is lost; waiting for it to return, or for `rmctl node lost node-a`"
     stage.job("ch.primary.web", "stopping", (False, "Deleting"), blocker=Blocker(reason="Deleting", message=cause))
     stage.jobs["ch.primary.web"] = replace(stage.jobs["ch.primary.web"], deletion_timestamp=stage.now)
     stage.run()
     ready = stage.condition_tuple()
     assert ready is not None
-    remedy = "ch/primary/web stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
+    remedy = (
+        "ch/primary/web stopping on node-a, which is lost; waiting for it to return, or for `rmctl node lost node-a`"
+    )
     assert ready[2] == f"is being deleted: 1 job left to stop; {remedy}"
 
 
@@ -163,7 +165,7 @@ def test_a_crash_of_an_updated_job_stalls_the_bundle_with_advice() -> None:
     stage.run()
     decision = crash(stage.mark_observed(), "ch.primary.web").run()
     problem = "ch/primary/web: exit 1 after 15s"
-    advice = "Apply a fix, go back with `rmctl undo bundle/ch`, or continue anyway with `rmctl promote bundle/ch`"
+    advice = "Apply a fix, roll back with `rmctl undo bundle/ch`, or continue anyway with `rmctl promote bundle/ch`"
     assert stage.condition_tuple("Stalled") == ("True", "RolloutFailed", f"{problem}; 2 of 3 jobs unchanged. {advice}")
     assert decision.events == (Event("RolloutFailed", problem, "Warning"),)
 
@@ -261,12 +263,12 @@ def test_a_restart_skips_the_canary_pause_but_does_not_promote_a_paused_rollout(
     for _ in range(4):
         stage.run()
         stage.all()
-    assert stage.condition_tuple() == ("True", "AllRunning", "3 of 3 jobs run")
+    assert stage.condition_tuple() == ("True", "AllRunning", "3 of 3 jobs running")
     stage.change(a_job_entry(count=3, command=["new"])).run()
     stage.all().change(restartedAt="2026-01-02T00:00:00Z").run()
     stage.all().run()
-    paused = "1 of 3 jobs run the new spec; paused after the canary on ch/primary/web: "
-    paused += "`rmctl promote bundle/ch` continues"
+    paused = "1 of 3 jobs updated; paused after the canary on ch/primary/web: "
+    paused += "run `rmctl promote bundle/ch` to continue"
     assert (with_new_command(stage), stage.condition_tuple()) == (["web"], ("False", "RollingOut", paused))
 
 

@@ -27,31 +27,31 @@ def problems(**fields: Any) -> list[str]:
 @pytest.mark.parametrize(
     ("fields", "problem"),
     [
-        ({"container": {"user": "7"}}, "container: goes with an image"),
-        ({"workingDir": "/srv"}, "workingDir: must stay inside the job directory; an absolute path goes with an image"),
+        ({"container": {"user": "7"}}, "container: requires an image"),
+        ({"workingDir": "/srv"}, "workingDir: must stay inside the job directory; an absolute path requires an image"),
         (
             {"requirements": MAPPED},
-            'requirements.requiredHostPorts: "8101:80/tcp" has a port inside of a container: it needs an image',
+            'requirements.requiredHostPorts: "8101:80/tcp" maps a container port, which requires an image',
         ),
         (
             {"requirements": MAPPED, "image": "nginx", "container": {"network": "host"}},
-            'requirements.requiredHostPorts: "8101:80/tcp": with container.network host, both ports are the same',
+            'requirements.requiredHostPorts: "8101:80/tcp": ports cannot be mapped when container.network is host',
         ),
         (
             {"image": "nginx", "container": {"volumes": {"data": "db"}}},
-            'container.volumes: "data" is not an absolute path without ".." and ":"',
+            'container.volumes: "data" must be an absolute path without ".." or ":"',
         ),
         (
             {"image": "nginx", "container": {"volumes": {"/rmctl": "db"}}},
-            'container.volumes: "/rmctl" is taken: volumes need a path of their own',
+            'container.volumes: "/rmctl" is reserved; mount the volume at a different path',
         ),
         (
             {"image": "nginx", "container": {"volumes": {"/data": "../db"}}},
-            'container.volumes: "../db" is neither a directory such as /srv/data nor a name of a-z, 0-9, - and _',
+            'container.volumes: "../db" must be a directory such as /srv/data, or a volume name (a-z, 0-9, - and _)',
         ),
         (
             {"requirements": {"requiredHostPorts": ["8101:80/tcp", "8101/tcp"]}},
-            'requirements.requiredHostPorts: "8101/tcp" is named twice',
+            'requirements.requiredHostPorts: duplicate value "8101/tcp"',
         ),
     ],
 )

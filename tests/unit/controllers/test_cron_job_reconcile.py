@@ -72,7 +72,7 @@ def test_a_run_starts_on_schedule_and_releases_its_capacity_on_success() -> None
     assert "schedule" not in start.request["spec"]
     assert status(harness) == ("True", "Running")
     complete_start(harness)
-    assert harness.condition_tuple() == ("True", "Running", "runs on node-a")
+    assert harness.condition_tuple() == ("True", "Running", "is running on node-a")
     harness.after(41).ended(code=0, ran=41)
     harness.settle()
     assert harness.condition_tuple() == ("True", "Scheduled", "next run at 2026-12-25T03:00:00Z; last run took 41s")
@@ -87,7 +87,7 @@ def test_the_backup_never_runs() -> None:
     assert harness.condition_tuple() == (
         "True",
         "Dormant",
-        "is stopped: only the primary copy runs at the times of the schedule",
+        "is stopped: only the primary replica runs on the schedule",
     )
 
 
@@ -106,7 +106,7 @@ def test_a_failed_run_is_retried_and_the_next_run_starts_on_time() -> None:
     assert harness.condition_tuple() == (
         "False",
         "RunFailed",
-        "run of 2026-12-24T03:00:00Z failed: exit 1 after 2.5s; next run at 2026-12-25T03:00:00Z",
+        "run scheduled for 2026-12-24T03:00:00Z failed: exit 1 after 2.5s; next run at 2026-12-25T03:00:00Z",
     )
     assert (harness.job.status.terminal, harness.job.status.phase, len(started(harness))) == (None, "scheduled", 3)
     assert set(started(harness)) == {"2026-12-24T03:00:00Z"}
@@ -156,7 +156,7 @@ def test_only_the_latest_missed_run_is_started_and_only_within_its_deadline(hour
     assert ([] if run is None else [(run.time - MIDNIGHT) / HOUR]) == expected
     assert runs(harness) == ([] if expected else [(27, "missed")])
     if not expected:
-        problem = "run of 2026-12-25T03:00:00Z did not start: the server was down or paused"
+        problem = "run scheduled for 2026-12-25T03:00:00Z did not start: the server was down or paused"
         assert harness.condition_tuple() == ("False", "RunMissed", f"{problem}; next run at 2026-12-26T03:00:00Z")
 
 
@@ -185,7 +185,7 @@ def test_a_pending_run_is_superseded_by_the_next_one() -> None:
 def test_later_runs_are_skipped_while_a_run_is_in_progress() -> None:
     harness = complete_start(at(stage(schedule={"cron": "0 * * * *"}), 1))
     harness.now = MIDNIGHT + 2 * HOUR
-    assert run_events(harness.run()) == [("RunSkipped", "the previous run is still going")]
+    assert run_events(harness.run()) == [("RunSkipped", "the previous run is still in progress")]
     assert harness.run().events == ()
     at(harness, 3)
     assert status(harness) == ("True", "Running")
@@ -303,7 +303,10 @@ def test_removing_the_schedule_turns_the_job_into_a_service() -> None:
     harness.ended(code=0)
     harness.settle()
     harness.spec(schedule=None).up()
-    assert (harness.condition_tuple(), harness.job.status.schedule) == (("True", "Running", "runs on node-a"), None)
+    assert (harness.condition_tuple(), harness.job.status.schedule) == (
+        ("True", "Running", "is running on node-a"),
+        None,
+    )
 
 
 def test_an_invalid_spec_fails_the_job_permanently() -> None:
@@ -343,7 +346,11 @@ def test_a_run_is_placed_ahead_of_time_by_the_tiers_lead_time() -> None:
     assert harness.run().requeue_after == pytest.approx(3 * HOUR - 300, abs=0.01)
     harness.now = MIDNIGHT + 3 * HOUR - 300
     harness.run()
-    assert harness.condition_tuple() == ("True", "Scheduled", "is placed on node-a and starts at 2026-12-24T03:00:00Z")
+    assert harness.condition_tuple() == (
+        "True",
+        "Scheduled",
+        "is assigned to node-a and will start at 2026-12-24T03:00:00Z",
+    )
     assert (harness.effects, len(harness.allocations)) == ({}, 1)
     at(harness, 3)
     assert started(harness) == ["2026-12-24T03:00:00Z"]

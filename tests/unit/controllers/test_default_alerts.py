@@ -76,7 +76,7 @@ def test_a_cron_job_stops_being_overdue(end: str) -> None:
     assert harness.condition_tuple("RunOverdue") == (
         "True",
         "NotFinished",
-        "run of 2026-12-24T00:01:00Z has not finished; 2 later runs skipped",
+        "run scheduled for 2026-12-24T00:01:00Z has not finished; 2 later runs skipped",
     )
     (harness.ended(code=0) if end == "success" else harness.spec(active=False)).settle()
     assert harness.condition_tuple("RunOverdue") is None

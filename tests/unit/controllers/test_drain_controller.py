@@ -147,7 +147,7 @@ def test_jobs_are_planned_together_so_the_last_one_does_not_fit() -> None:
     assert [migration["job"] for migration in requested_migrations(decision)] == ["b/primary/web"]
     assert [state for _, state, _ in job_states(decision)] == ["migrating", "stuck"]
     assert job_states(decision)[1][2] == (
-        "no node fits: 1 node has 0 vcpu free, 1 needed; 1 node is excluded: its jobs move away. "
+        "no node fits: 1 node has 0 vcpu free, 1 needed; 1 node is excluded: it is draining. "
         "Would fit if a node with 1 vcpu joined pool local: `rmctl node join b-1 --capacity 1 --pool local`"
     )
 
@@ -155,9 +155,9 @@ def test_jobs_are_planned_together_so_the_last_one_does_not_fit() -> None:
 @pytest.mark.req("F257", "F259")
 def test_a_failed_move_is_retried_later_unless_an_operator_aborted_it() -> None:
     job = a_job()
-    failed = a_move(job, "aborted", by="d", reason="no answer")
+    failed = a_move(job, "aborted", by="d", reason="no response")
     view = a_view(here(job, failed))
-    assert job_states(decide(a_drain(), view, 10.0)) == [("b/primary/web", "stuck", "its move failed: no answer")]
+    assert job_states(decide(a_drain(), view, 10.0)) == [("b/primary/web", "stuck", "its move failed: no response")]
     assert len(requested_migrations(decide(a_drain(), view, 40.0))) == 1
     spec = failed.spec.model_copy(update={"abort": Abort(reason="not today")})
     aborted = decide(a_drain(), a_view(here(job, replace(failed, spec=spec))), 40.0)
@@ -169,7 +169,7 @@ def test_only_a_forced_drain_moves_jobs_outside_the_disruption_windows() -> None
     view = a_view(here(a_job()), pool=a_pool_with(disruption={"windows": [NIGHTLY]}))
     waiting = decide(a_drain(), view)
     assert (requested_migrations(waiting), phase_of(waiting)) == ([], "waiting")
-    reason = "waits until 2026-03-02T22:00:00Z, when pool local allows moves; --force does not wait"
+    reason = "is waiting until 2026-03-02T22:00:00Z, when pool local allows moves; use --force to move it now"
     assert job_states(waiting)[0][2] == reason
     assert phase_of(decide(after(a_drain(), waiting), view, 601.0)) == "partial"
     long_drain = a_drain(timeoutMs=11 * 3_600_000)
@@ -193,9 +193,9 @@ def test_an_empty_cloud_instance_is_terminated_and_a_registered_node_is_kept() -
     assert phase_of(decide(a_drain(whenEmpty="keep"), a_view(provider="aws"))) == "done"
     done = decide(a_drain(), a_view())
     assert (phase_of(done), ready(done)) == ("done", ("True", "Done"))
-    uncordoned = decide(after(a_drain(), done), a_view(closed=False))
+    uncordoned = decide(after(a_drain(), done), a_view(cordoned=False))
     assert isinstance(uncordoned.status, DrainStatus)
-    assert uncordoned.status.reason == "a was emptied, and takes jobs again"
+    assert uncordoned.status.reason == "a was drained and is schedulable again"
 
 
 def test_a_reservation_blocks_termination_and_is_reported() -> None:
@@ -205,13 +205,13 @@ def test_a_reservation_blocks_termination_and_is_reported() -> None:
     assert phase_of(waiting) == "waiting"
     assert isinstance(waiting.status, DrainStatus)
     assert waiting.status.reservations[0].reason == (
-        "keeps its capacity until 2026-03-02T12:01:00Z, unless it fits on another node; "
-        "`rmctl delete reservation/night` ends it"
+        "holds capacity until 2026-03-02T12:01:00Z unless it fits on another node; "
+        "run `rmctl delete reservation/night` to release it"
     )
     done = decide(a_drain(), a_view(reservations=(night,)))
     assert isinstance(done.status, DrainStatus)
     assert (done.status.phase, night.ref in done.enqueue) == ("done", True)
-    assert done.status.reason.endswith("until `rmctl uncordon a`; still reserved by reservation/night")
+    assert done.status.reason.endswith("until you run `rmctl uncordon a`; still reserved by reservation/night")
 
 
 @pytest.mark.req("FA20")
@@ -219,7 +219,7 @@ def test_an_incoming_job_is_migrated_again_once_it_has_arrived() -> None:
     job = a_job(node="c")
     arriving = here(job, a_move(job, "preparing", source_node="c", target_node="a"))
     assert job_states(decide(a_drain(), a_view(arriving))) == [
-        ("b/primary/web", "stuck", "arrives from c, and then moves on")
+        ("b/primary/web", "stuck", "is arriving from c and will move again")
     ]
     assert len(requested_migrations(decide(a_drain(), a_view(here(a_job()))))) == 1
 
@@ -242,7 +242,7 @@ def test_each_job_state_change_emits_one_event() -> None:
     drain, view = a_drain(), a_view(here(a_job()), spare_vcpu=0)
     first = decide(drain, view)
     assert [(event.type, event.message) for event in first.events] == [
-        ("DrainProgress", "waiting: b/primary/web stuck")
+        ("DrainProgress", "drain is waiting: b/primary/web stuck")
     ]
     assert decide(after(drain, first), view, 2.0).events == ()
 
@@ -263,7 +263,7 @@ def test_a_cancelled_drain_is_ready_and_creates_no_migrations() -> None:
     drain = a_drain(cancel={"reason": "ana uncordoned the node"})
     cancelled = decide(drain, a_view(here(a_job())))
     assert (ready(cancelled), cancelled.children, cancelled.requeue_after) == (("True", "Cancelled"), (), None)
-    assert [event.message for event in cancelled.events] == ["cancelled"]
+    assert [event.message for event in cancelled.events] == ["drain was cancelled"]
     assert decide(after(drain, cancelled), a_view(here(a_job()))).events == ()
 
 
@@ -289,7 +289,7 @@ DUMP = serving(a_job("dump", runToCompletion=True, requirements={"onRuntimeFailu
 def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_uses_overlap(peer: Job) -> None:
     view = a_view(replace(here(WEB), siblings=[peer]))
     blocked = decide(a_drain(), view)
-    reason = "is waiting: it is the last ready job, and b/primary/web-2 is not ready; --force does not wait"
+    reason = "is waiting: it is the last ready job, and b/primary/web-2 is not ready; use --force to proceed anyway"
     assert (requested_migrations(blocked), job_states(blocked), obstacles(blocked)) == (
         [],
         [("b/primary/web", "stuck", reason)],
@@ -337,7 +337,7 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
         "is running to completion; waiting up to 10m, then evicting it",
     )
     evicted = decide(a_drain(**FORCED), view, 600.0)
-    reason = "was still there when the time was up; it is not restarted, since onRuntimeFailure is drop"
+    reason = "was evicted when the drain timed out; it will not restart because onRuntimeFailure is drop"
     assert (phase_of(evicted), job_states(evicted)) == ("terminating", [("b/primary/dump", "terminated", reason)])
     assert DUMP.ref in evicted.enqueue
 
@@ -346,7 +346,7 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
     ("reason", "state", "text"),
     [
         ("Busy", "migrating", "is restarting elsewhere with its new spec: why"),
-        ("NoFit", "stuck", "leaves when it restarts with its new spec, which is waiting: why"),
+        ("NoFit", "stuck", "will leave when its update is applied, which is deferred: why"),
     ],
 )
 def test_a_job_with_a_new_spec_gets_no_migration(reason: Any, state: str, text: str) -> None:
@@ -362,7 +362,7 @@ def test_a_volume_pins_its_job_and_all_co_located_jobs() -> None:
     assert (requested_migrations(decision), [reason for _, _, reason in job_states(decision)]) == (
         [],
         [
-            "is bound to a by its volume data; `rmctl stop b/primary/db --now` stops it and keeps the data",
+            "is pinned to a by its volume data; run `rmctl stop b/primary/db --now` to stop it and keep the data",
             "must share a node with b/primary/db, which cannot move now",
         ],
     )
@@ -374,8 +374,9 @@ def test_a_missing_secret_is_reported_and_force_is_not_suggested() -> None:
     status = decide(a_drain(), view, 600.0).status
     assert isinstance(status, DrainStatus)
     assert status.conditions[1].message == (
-        "time was up with 0 of 1 job gone from a; left: b/primary/web (cannot start again: secret s has no key k; "
-        "set it with `rmctl secret set s k`). `rmctl drain a` tries again, `rmctl uncordon a` opens the node"
+        "timed out with 0 of 1 job moved off a; remaining: b/primary/web (cannot restart: secret s has no key k; "
+        "set it with `rmctl secret set s k`). Run `rmctl drain a` to retry, "
+        "or `rmctl uncordon a` to make the node schedulable"
     )
 
 

@@ -13,7 +13,7 @@ def test_a_job_that_is_starting_on_its_target_counts_as_migrated() -> None:
     job = a_job(node="b")
     move = a_move(job, "startingTarget", source_node="a", target_node="b")
     drained = departed_job(ObservedJob(job.ref, job, on_node=False, migrations=(move,)), "a", None)
-    assert (drained.status, drained.reason, drained.migration_id) == ("migrated", "runs on b", move.name)
+    assert (drained.status, drained.reason, drained.migration_id) == ("migrated", "is running on b", move.name)
 
 
 def test_a_job_that_left_after_an_aborted_migration_counts_as_moved() -> None:

@@ -19,7 +19,7 @@ def test_a_reservation_reports_its_drained_node_until_it_is_uncordoned(tmp_path:
         assert world.condition_tuple("night") == (
             "True",
             "Active",
-            "is active on a; fits on no other node, and no job can use it until `rmctl uncordon a`",
+            "is active on a; no other node fits, and no job can use it until you run `rmctl uncordon a`",
         )
         world.store.write(lambda tx: drains.reopen(tx, "a", "rebooted"))
         world.clock.time += RETRY_SECONDS

@@ -124,12 +124,12 @@ def test_template_names_include_implicit_and_explicit_templates() -> None:
 def test_a_missing_required_field_is_reported_with_its_path() -> None:
     entry = {"jobName": "encode", "requirements": {"onRuntimeFailure": "avoidSpare"}}
     assert problems(spec(entry, resiliencePolicy={})) == [
-        ("spec.jobs[0].command", 'required (no template "encode" gives one)'),
+        ("spec.jobs[0].command", 'required (not provided by template "encode")'),
     ]
 
 
 def test_an_explicit_template_must_exist() -> None:
-    assert problems(spec(a_job_entry(template="gone"))) == [("spec.jobs[0].template", 'no template "gone"')]
+    assert problems(spec(a_job_entry(template="gone"))) == [("spec.jobs[0].template", 'template "gone" not found')]
 
 
 @pytest.mark.req("F79", "F84", "F85")
@@ -167,7 +167,7 @@ def test_co_located_jobs_cannot_request_the_same_port() -> None:
     ports = {"requirements": {"requiredHostPorts": ["80/tcp"]}}
     bundle = spec(a_job_entry("a", coLocateWith=["b"], **ports), a_job_entry("b", **ports))
     where = "spec.jobs[1].requirements.requiredHostPorts"
-    assert problems(bundle) == [(where, '80/tcp is taken by "a", which shares the node')]
+    assert problems(bundle) == [(where, '80/tcp is already used by co-located job "a"')]
     assert len(jobs(spec(a_job_entry("a", **ports), a_job_entry("b", **ports)))) == 2
 
 

@@ -52,18 +52,18 @@ def test_an_entry_overrides_the_files_of_its_template_by_name() -> None:
 
 
 def test_template_and_entry_files_must_not_conflict() -> None:
-    message = 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
+    message = 'spec.jobs[0].files: "a" cannot be both a file and a parent directory of "a/b"'
     assert problem({"files": {"a": ""}}, files={"a/b": ""}) == message
 
 
 def test_an_absolute_path_needs_an_image() -> None:
-    message = '"/etc/a" must be relative to the job directory; an absolute path goes with an image'
+    message = '"/etc/a" must be relative to the job directory; an absolute path requires an image'
     assert problem(files={"/etc/a": ""}) == f"spec.jobs[0].files: {message}"
     assert list(spec(files={"/etc/a": ""}, image="nginx:1").files) == ["/etc/a"]
 
 
 def test_a_file_cannot_replace_a_volume() -> None:
-    message = 'spec.jobs[0].files: "/data" is a volume of the container already'
+    message = 'spec.jobs[0].files: "/data" is already a container volume'
     assert problem(files={"/data": ""}, image="nginx:1", container={"volumes": {"/data": "data"}}) == message
 
 

@@ -91,7 +91,7 @@ def test_local_commit_is_not_fetched_and_unknown_commit_is_rejected(site: Site, 
     assert make(clone, path, head, ref=REF) == Applied(path)
     site.origin.with_name("away.git").rename(site.origin)
     result = make(clone, path, "0" * 40, ref=REF)
-    assert result == Rejected(f"origin has no commit {'0' * 40} behind {REF}", "NoCommit")
+    assert result == Rejected(f"commit {'0' * 40} is not reachable from {REF} on origin", "NoCommit")
 
 
 def test_clone_is_not_modified(site: Site, path: str) -> None:
@@ -183,4 +183,4 @@ def test_long_git_error_is_truncated_and_omits_credentials(site: Site, path: str
 
 def test_missing_git_is_reported(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path / "nothing"))
-    assert clone_problem(str(site.clone)) == "git cannot be started: No such file or directory"
+    assert clone_problem(str(site.clone)) == "cannot run git: No such file or directory"

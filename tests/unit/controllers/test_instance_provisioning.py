@@ -54,7 +54,7 @@ def test_unschedulable_job_launches_an_instance_and_allocates_capacity_on_it():
     assert env.condition_tuple() == (
         "False",
         "Provisioning",
-        f"waits for {machine.node}: m5.large of aws is being started",
+        f"is waiting for {machine.node}: m5.large of aws is starting",
     )
 
 
@@ -109,8 +109,8 @@ def test_job_reports_an_exceeded_budget_and_launches_a_cheaper_type():
     env.run()
     assert not env.machines
     why = (
-        "the pool has no nodes; tier spot starts no machine: "
-        "m5.large costs 0.1 per hour, and the pool spends 0.2 of at most 0.25"
+        "the pool has no nodes; tier spot cannot launch an instance: "
+        "m5.large costs 0.1 per hour, and the pool is already spending 0.2 of its 0.25 limit"
     )
     assert env.condition_tuple("Unschedulable") == ("True", "SpendCeiling", why)
     small = {**SHAPE, "instanceType": "t3.small", "pricePerHour": 0.05}
@@ -156,7 +156,7 @@ def test_gpu_job_launches_a_gpu_instance_and_starts_on_the_reported_devices():
     assert env.condition_tuple() == (
         "False",
         "Provisioning",
-        f"waits for {machine.node}: m5.large of aws is being started",
+        f"is waiting for {machine.node}: m5.large of aws is starting",
     )
     env.boot_node(machine.node, *(Device(name, "gpu", {"gpuModel": "T4"}) for name in ("GPU-a", "GPU-b")))
     env.run()
@@ -181,21 +181,21 @@ def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
     (machine,) = env.machines.values()
     env.boot_node(machine.node, Device("GPU-a", "gpu", {"gpuModel": "T4"}))
     decision = env.run()
-    assert f"leaves {machine.node}: it has 1 gpu free, 2 needed" in [event.message for event in decision.events]
+    assert f"is leaving {machine.node}: it has 1 gpu free, 2 needed" in [event.message for event in decision.events]
     assert [claim.node for claim in env.allocations.values()] == list(env.machines)[1:]
 
 
 @pytest.mark.parametrize(
     ("claims", "has", "reason"),
     [
-        ([an_allocation(3000)], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, its machine has 2"),
-        ([], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, its machine has 2"),  # the job has left already
+        ([an_allocation(3000)], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, but the instance has 2"),
+        ([], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, but the instance has 2"),  # the job has left already
         ([an_allocation(2000), an_allocation(1000)], {"capacity_milli": 2000}, None),
-        ([replace(an_allocation(), cores=3)], {"cores": 2}, "m5.large declares 4 cores, its machine has 2"),
+        ([replace(an_allocation(), cores=3)], {"cores": 2}, "m5.large declares 4 cores, but the instance has 2"),
         (
             [replace(an_allocation(), memory_mib=8000)],
             {"memory_mib": 7700},
-            "m5.large declares 8192 MiB of memory, its machine has 7700",
+            "m5.large declares 8192 MiB of memory, but the instance has 7700",
         ),
         ([an_allocation()], {"memory_mib": 7700}, None),
     ],
@@ -204,9 +204,9 @@ def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, rea
     shape = {**SHAPE, "totalCapacity": 4, "totalCores": 4}
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [shape]}])
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
-    waits = NodeView(pool=pool, effects=started, allocations=claims or [an_allocation(3000)])
-    booting = a_machine(NodeController().decide(a_machine(), waits, Facts(NOW)).status)
-    booted = replace(waits, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
+    waiting = NodeView(pool=pool, effects=started, allocations=claims or [an_allocation(3000)])
+    booting = a_machine(NodeController().decide(a_machine(), waiting, Facts(NOW)).status)
+    booted = replace(waiting, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
     decision = NodeController().decide(booting, booted, Facts(NOW))
     backoffs = () if reason is None else (LaunchBackoff("local", "spot", "m5.large", "", NOW + 3600, reason),)
     assert avoided_places_of(decision) == backoffs
@@ -220,13 +220,16 @@ def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, rea
 def test_full_tier_and_insufficient_capacity_are_reported():
     env = elastic(maxNodes=0)
     env.run()
-    full = "the pool has no nodes; tier spot starts no machine: it has 0 of at most 0 nodes"
+    full = "the pool has no nodes; tier spot cannot launch an instance: it is at its node limit (0 of 0)"
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", full)
     env = elastic(zones=["a"])
     env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
     env.run()
     avoided = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
-    assert env.condition_tuple("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {avoided}"
+    assert (
+        env.condition_tuple("Unschedulable")[2]
+        == f"the pool has no nodes; tier spot cannot launch an instance: {avoided}"
+    )
 
 
 def test_node_is_blocked_when_its_instance_is_late():
@@ -303,14 +306,14 @@ def test_a_machine_whose_agent_never_connects_is_terminated():
     status = decided(a_machine(), {}).status
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     late = decided(a_machine(status), started, NOW + 601)
-    assert late.status.machine.problem == "the agent of eu/i-1 did not connect within 10m"
+    assert late.status.machine.problem == "the agent on eu/i-1 did not connect within 10m"
     assert late.effects == ()
     ended = decided(a_machine(late.status), started, NOW + 901)
     assert [(effect.kind, effect.request["providerId"]) for effect in ended.effects] == [("TerminateMachine", "eu/i-1")]
     over = {**started, "terminate/1": record("terminate/1", "applied")}
     assert decided(a_machine(ended.status), over, NOW + 910).remove
     ready = conditions.find(late.status.conditions, "Ready")
-    assert "terminated then" in ready.message
+    assert "the instance will be terminated" in ready.message
 
 
 def test_instance_of_a_lost_node_is_terminated_after_an_hour():

@@ -72,7 +72,7 @@ def test_deleting_an_empty_node_terminates_its_instance_without_a_cordon() -> No
 def test_deleting_a_node_with_jobs_drains_it_first() -> None:
     decision = decide(deleted(a_machine()), facts=facts(), allocations=[an_allocation()])
     assert terminated_ids(decision) == []
-    assert drains_of(decision) == (RequestDrain("node-a", {"force": True, "reason": "the node is deleted"}),)
+    assert drains_of(decision) == (RequestDrain("node-a", {"force": True, "reason": "the node is being deleted"}),)
     assert decision.requeue_after is not None
 
 
@@ -84,9 +84,9 @@ def test_deleting_a_booting_node_releases_its_jobs() -> None:
 
 def test_node_with_a_rejected_launch_is_blocked_and_removed_once_empty() -> None:
     refused = launch_effects("rejected")
-    waits = decide(a_machine(), effects=refused, allocations=[an_allocation()])
-    assert blocks_of(waits) == (Block("node-a", "unreachable", ""),)
-    assert (waits.remove, waits.requeue_after) == (False, 30.0)
+    waiting = decide(a_machine(), effects=refused, allocations=[an_allocation()])
+    assert blocks_of(waiting) == (Block("node-a", "unreachable", ""),)
+    assert (waiting.remove, waiting.requeue_after) == (False, 30.0)
     over = decide(a_machine(), effects=refused)
     assert (over.remove, over.guards) == (True, (RequireVacant("node-a"),))
 
@@ -105,12 +105,12 @@ def test_node_with_a_rejected_launch_is_blocked_and_removed_once_empty() -> None
 )
 def test_failing_terminate_call_is_reported_to_the_pool(code, attempts, reason) -> None:
     end = launch_effects("pending", "terminate/1")["terminate/1"]
-    late = {"terminate/1": replace(end, code=code, attempts=attempts, error="its answer")}
+    late = {"terminate/1": replace(end, code=code, attempts=attempts, error="provider message")}
     node = a_machine(NodeStatus(phase="running", zone="z", machine=MachineStatus(ordered_at=NOW)))
     decision = decide(deleted(node), facts=facts(), effects={**launch_effects(), **late})
     machine = status_of(decision).machine
     assert machine is not None
-    assert machine.trouble == (None if reason is None else Trouble(reason=reason, message="its answer"))
+    assert machine.trouble == (None if reason is None else Trouble(reason=reason, message="provider message"))
     assert (Ref("pool", "local") in decision.enqueue) is (reason is not None)
     over = decide(a_machine(status_of(decision)), facts=facts())
     assert status_of(over).machine == MachineStatus(ordered_at=NOW)
@@ -119,12 +119,14 @@ def test_failing_terminate_call_is_reported_to_the_pool(code, attempts, reason) 
 @pytest.mark.req("F33")
 def test_instance_of_a_lost_node_is_retained_for_the_configured_time() -> None:
     lost = a_machine(NodeStatus(phase="lost", silent_since=NOW, lost_at=NOW))
-    view_fields = {"facts": facts(NOW - 100, connected=False), "kept_seconds": 120.0}
-    waits = decide(lost, NOW + 119, **view_fields)
-    assert (terminated_ids(waits), waits.requeue_after) == ([], 1.0)
-    ready = conditions.find(status_of(waits).conditions, "Ready")
+    view_fields = {"facts": facts(NOW - 100, connected=False), "keep_lost_seconds": 120.0}
+    waiting = decide(lost, NOW + 119, **view_fields)
+    assert (terminated_ids(waiting), waiting.requeue_after) == ([], 1.0)
+    ready = conditions.find(status_of(waiting).conditions, "Ready")
     assert ready is not None
-    assert ready.message.endswith("is terminated if it stays away, or at once by `rmctl delete node/node-a`")
+    assert ready.message.endswith(
+        "will be terminated unless it returns. To terminate it now, run `rmctl delete node/node-a`"
+    )
     decision = decide(lost, NOW + 120, **view_fields)
     assert terminated_ids(decision) == ["eu/i-1"]
     assert status_of(decision).terminate == Terminate(issued_at=NOW + 120, reason="lost for 2m")
@@ -138,9 +140,11 @@ def test_node_whose_instance_ended_externally_is_lost_and_removed() -> None:
     assert (status_of(lost).phase, terminated_ids(lost)) == ("lost", [])
     vacated = decide(replace(annotated, status=status_of(lost)), **silent)
     assert [event.type for event in (*lost.events, *vacated.events)] == ["NodeStopped"]
-    assert status_of(vacated).terminate == Terminate(issued_at=NOW, reason="taken away by its provider")
+    assert status_of(vacated).terminate == Terminate(issued_at=NOW, reason="reclaimed by its provider")
     booting = decide(replace(annotated, status=NodeStatus(phase="booting")))
-    assert status_of(booting).terminate == Terminate(issued_at=NOW, reason="eu/i-1 ended before its agent connected")
+    assert status_of(booting).terminate == Terminate(
+        issued_at=NOW, reason="eu/i-1 terminated before its agent connected"
+    )
 
 
 @pytest.mark.req("F373", "F374", "F375", "F417")
@@ -150,7 +154,7 @@ def test_node_whose_instance_ended_externally_is_lost_and_removed() -> None:
         ({"single_use": "ch/primary/web"}, {"facts": facts()}, "singleUse: ch/primary/web has left"),
         ({}, {"facts": facts(), "drain": "no jobs"}, "drained: no jobs"),
         ({}, {"facts": facts(), "drain": "one spare too many"}, "drained: one spare too many"),
-        ({"phase": "lost", "silent_since": NOW - 9, "lost_at": NOW - 9}, {"kept_seconds": 9.0}, "lost for 9s"),
+        ({"phase": "lost", "silent_since": NOW - 9, "lost_at": NOW - 9}, {"keep_lost_seconds": 9.0}, "lost for 9s"),
         ({"phase": "booting", "machine": MachineStatus(ordered_at=NOW - 901, booting_since=NOW - 901)}, {}, None),
     ],
 )
@@ -159,7 +163,7 @@ def test_termination_emits_one_event_when_it_is_requested(phase, seen, reason) -
         spec = {"node": "node-a", "reason": seen["drain"]}
         status = DrainStatus(phase="terminating", observed_generation=1)
         seen = {**seen, "drain": Drain(Ref("drain", "node-a"), "d", 1, 1, DrainSpec.model_validate(spec), status, spec)}
-    if "kept_seconds" in seen:
+    if "keep_lost_seconds" in seen:
         seen = {**seen, "facts": facts(NOW - 100, connected=False)}
     node = a_machine(NodeStatus(**{"phase": "running", **phase}))
     first = decide(node, **seen)

@@ -112,8 +112,8 @@ def test_a_discovered_gpu_type_is_launched_only_for_a_job_with_gpus() -> None:
 @pytest.mark.parametrize(
     ("tier", "explanation"),
     [
-        (a_tier("z.*"), '"z.*" matches no instance type of aws in eu-central-1'),
-        (a_tier("m"), '"m" matches no instance type of aws in eu-central-1; for a whole family, write "m.*"'),
+        (a_tier("z.*"), '"z.*" matches no aws instance type in eu-central-1'),
+        (a_tier("m"), '"m" matches no aws instance type in eu-central-1; for a whole family, write "m.*"'),
         (
             a_tier("far.*"),
             '"far.*" matches no usable type: far.large is not offered in the tier\'s zones (a), only in c',
@@ -134,13 +134,13 @@ def test_a_pattern_that_selects_nothing_is_explained(tier: Tier, explanation: st
 
 def test_forty_types_are_explained_in_one_clause() -> None:
     tier = a_tier("x.*")
-    closest = "none of its 40 instance types fits, and of the closest, an empty x.47 has 47 vcpu free, 100 needed"
+    closest = "none of its 40 instance types fits (closest: an empty x.47 has 47 vcpu free, 100 needed)"
     assert launched(tier, requiredCapacity=100) == closest
     assert launched(tier, budget=0.5, requiredCapacity=10) == (
-        "all 38 instance types that fit are unavailable, and for the first, x.10 costs 1 per hour, "
-        "and the pool spends 0 of at most 0.5"
+        "all 38 suitable instance types are unavailable (first choice: x.10 costs 1 per hour, "
+        "and the pool is already spending 0 of its 0.5 limit)"
     )
-    assert "of the closest, an empty g.large " in launched(a_tier("x.*", "g.*"), devices=[{"class": "gpu", "count": 2}])
+    assert "(closest: an empty g.large " in launched(a_tier("x.*", "g.*"), devices=[{"class": "gpu", "count": 2}])
 
 
 def test_the_next_cheapest_type_replaces_one_without_capacity() -> None:

@@ -129,7 +129,7 @@ def test_drain_inherits_the_strategies_and_reason_of_the_notice():
     assert request.spec == {
         "timeoutMs": 90_000,
         "force": True,
-        "reason": f"the provider takes the machine away at {rfc3339(NOW + 120)}: rehearsal",
+        "reason": f"the provider will reclaim the instance at {rfc3339(NOW + 120)}: rehearsal",
         "whenEmpty": "keep",
         "strategies": {"ch/primary/web": "overlap"},
     }
@@ -183,7 +183,7 @@ def test_a_job_has_left_only_when_its_old_instance_has_ended():
     assert env.ready == ("False", "Draining", "1 job left on node-a")
     env.living = frozenset()
     env.run()
-    assert env.ready == ("True", "Moved", "no job is left on node-a: 1 job moved")
+    assert env.ready == ("True", "Moved", "no jobs remain on node-a: 1 job moved")
 
 
 @pytest.mark.req("F288")
@@ -207,7 +207,7 @@ def test_moved_and_lost_jobs_are_counted_separately():
     assert env.run().requeue_after == 5
     env.drain = a_drain(phase="done")
     assert env.run().requeue_after == 420
-    assert env.ready == ("True", "Moved", "no job is left on node-a: 1 job moved, 1 job lost")
+    assert env.ready == ("True", "Moved", "no jobs remain on node-a: 1 job moved, 1 job lost")
     status = env.interruption.status
     assert (status.moved_jobs, status.lost_jobs, status.jobs) == (("ch/primary/web",), ("ch/primary/api",), ())
 
@@ -219,7 +219,7 @@ def test_jobs_on_a_lost_node_count_as_lost_until_it_returns():
     env.run()
     env.phase("lost")
     assert env.run().requeue_after is None
-    assert env.ready == ("True", "NodeGone", "node-a has gone: 1 job lost")
+    assert env.ready == ("True", "NodeGone", "node-a is gone: 1 job lost")
     env.phase("running")
     env.run()
     assert env.ready == ("False", "Draining", "1 job left on node-a")
@@ -240,7 +240,7 @@ def test_notice_lapses_and_cancels_its_drain_if_the_machine_is_not_reclaimed():
     assert env.run(419.5).requeue_after == 0.5
     decision = env.run(0.5)
     assert drains_of(decision) == (
-        CancelDrain("node-a", "interruption/node-a: the machine was not taken away, so its node takes jobs again"),
+        CancelDrain("node-a", "interruption/node-a: the machine was not reclaimed, so its node is schedulable again"),
     )
     assert (env.rows, labels_of(decision)) == ([], (Label(Ref("node", "node-a"), "interruption", None),))
     assert (env.ready[:2], env.interruption.status.outcome) == (("True", "Lapsed"), "lapsed")
@@ -269,11 +269,11 @@ def test_changing_a_lapsed_interruption_reactivates_it():
     assert (len(drains_of(decision)), len(labels_of(decision)), len(decision.events)) == (1, 1, 1)
 
 
-@pytest.mark.parametrize("given", [{"heard": NOW + 100}, {"heard": NOW + 200, "started": NOW + 300}])
-def test_notice_does_not_lapse_without_a_heartbeat_after_its_deadline(given: dict[str, float]):
+@pytest.mark.parametrize("fields", [{"heard": NOW + 100}, {"heard": NOW + 200, "started": NOW + 300}])
+def test_notice_does_not_lapse_without_a_heartbeat_after_its_deadline(fields: dict[str, float]):
     """This also holds after server downtime: the server must receive a heartbeat from the agent first."""
     env = lapsing()
-    for name, value in given.items():
+    for name, value in fields.items():
         setattr(env, name, value)
     assert env.run(420).requeue_after == 5
     assert env.interruption.status.outcome is None

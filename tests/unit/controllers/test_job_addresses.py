@@ -41,7 +41,7 @@ def test_start_command_substitutes_addresses_for_references() -> None:
 def test_job_holds_its_allocation_while_waiting_for_addresses() -> None:
     env = stage(command=COMMAND, peers={"db": []}).sibling("ch.primary.db", waits=True)
     env.settle()
-    message = "is placed on node-a and waits for the address of db, which waits for a place"
+    message = "is assigned to node-a and is waiting for the address of db, which is waiting for a node"
     assert env.condition_tuple() == ("False", "Starting", message)
     assert (env.job.status.phase, env.job.status.address, env.effects) == ("starting", "at-node-a", {})
     env.spec(peers={"db": [DB]}).settle()
@@ -51,16 +51,16 @@ def test_job_holds_its_allocation_while_waiting_for_addresses() -> None:
 
 def test_missing_address_is_explained() -> None:
     for key, text in (
-        ("db", "db, which does not run"),
-        ("shop/db", "shop/db, which has no place yet"),
-        ("db.all", "db, which does not run"),
+        ("db", "db, which is not running"),
+        ("shop/db", "shop/db, which is not scheduled yet"),
+        ("db.all", "db, which is not running"),
     ):
         env = stage(peers={key: []})
         env.settle()
         assert env.condition_tuple() == (
             "False",
             "Starting",
-            f"is placed on node-a and waits for the address of {text}",
+            f"is assigned to node-a and is waiting for the address of {text}",
         )
 
 

@@ -58,7 +58,7 @@ def test_gpu_capability_books_a_whole_device_and_requires_no_label() -> None:
 def test_job_without_a_matching_device_is_unschedulable_and_reports_the_shortfall() -> None:
     env = on_a_gpu_node(requiredGpuCapacity=0.6, requiredGpuModel="T4")
     env.run()
-    sentence = "no node fits: 1 node has 0 gpu free where gpuModel = T4, 0.6 needed (1 free in all)"
+    sentence = "no node fits: 1 node has 0 gpu free where gpuModel = T4, 0.6 needed (1 free in total)"
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", sentence)
     assert (env.job.status.devices, env.job.status.gpu_index) == ((), None)
 
@@ -92,7 +92,7 @@ def test_first_job_of_a_group_needs_devices_for_the_whole_group() -> None:
 @pytest.mark.req("P125", "PA22")
 def test_job_is_unschedulable_after_three_conflicts_and_reports_the_last() -> None:
     env = on_a_gpu_node(devices=GPUS)
-    lost = {"node-b": "node-b has not enough free vcpu", "node-a": "device gpu-0 of node-a is already booked"}
+    lost = {"node-b": "node-b does not have enough free vcpu", "node-a": "device gpu-0 of node-a is already booked"}
     decision = JobController().decide(env.job, env.view(), Facts(now=env.now, excluded=lost, conflicts=3))
     env.commit(decision)
     message = "Unschedulable after 3 conflicting attempts: device gpu-0 of node-a is already booked"

@@ -52,7 +52,7 @@ def test_group_follows_a_moved_member_without_counting_a_restart() -> None:
     assert env.job.status.phase == "stopping"
     env.report("exited", "u-1.1.1", code=0).run()
     complete_start(env)
-    assert (env.job.status.node, env.condition_tuple()) == ("node-b", ("True", "Running", "runs on node-b"))
+    assert (env.job.status.node, env.condition_tuple()) == ("node-b", ("True", "Running", "is running on node-b"))
     assert (env.job.status.restarts.last_hour, env.job.status.restarts.failed) == (0, 0)
 
 

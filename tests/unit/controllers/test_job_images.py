@@ -11,7 +11,7 @@ from tests.support.job_stage import JobStage, a_job, complete_start, stage
 
 ENGINE = {"rmctl/driver.container": ("1", "system")}
 OLD, NEW = "nginx:1.26", "nginx:1.27"
-IMAGE_NOT_FOUND = "nginx:1.27: its registry has no such image"
+IMAGE_NOT_FOUND = "nginx:1.27: image not found in the registry"
 
 
 def container_job(*nodes: str, **spec: object) -> JobStage:
@@ -45,7 +45,7 @@ def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
     env.spec(image=NEW).run()
     assert (pulls(env), env.job.status.phase, env.job.status.kept) == ({home: "pending"}, "running", True)
     env.respond(pull_on(env, home), "pending", error="pulling nginx:1.27, 120 of 480 MB").run()
-    message = f"runs on {home} with its old spec: pulling nginx:1.27, 120 of 480 MB"
+    message = f"is running on {home} with its old spec: pulling nginx:1.27, 120 of 480 MB"
     assert (env.condition_tuple(), env.job.status.run_generation) == (("False", "Starting", message), 1)
     assert not [effect for effect in env.effects.values() if effect.kind == "StopJob"]
     env.respond(pull_on(env, home), "applied").run()
@@ -55,7 +55,7 @@ def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
     assert (env.job.status.node, env.job.status.run_generation, env.condition_tuple()) == (
         home,
         2,
-        ("True", "Running", f"runs on {home}"),
+        ("True", "Running", f"is running on {home}"),
     )
     assert (env.job.status.kept, env.job.status.next_node) == (False, None)
 
@@ -82,16 +82,16 @@ def test_unknown_tag_stalls_the_update_and_keeps_the_old_instance() -> None:
     for _ in range(2):
         node = next(name for name in pulls(env) if env.effects[pull_on(env, name)].code is None)
         env.respond(pull_on(env, node), "pending", code="PULL_REFUSED", error=IMAGE_NOT_FOUND).run()
-    problem = f"{IMAGE_NOT_FOUND} on {home}, {'node-b' if home == 'node-a' else 'node-a'}. Correct that; "
-    problem += "`rmctl restart ch/primary/web` tries again at once"
-    assert env.condition_tuple() == ("False", "NoImage", f"runs on {home} with its old spec: {problem}")
+    problem = f"{IMAGE_NOT_FOUND} on {home}, {'node-b' if home == 'node-a' else 'node-a'}. Fix the error, then run "
+    problem += "`rmctl restart ch/primary/web` to retry immediately"
+    assert env.condition_tuple() == ("False", "NoImage", f"is running on {home} with its old spec: {problem}")
     assert env.condition_tuple("Stalled") == ("True", "NoImage", problem)
     assert (
         env.job.blocker_for("NoImage") == f"{IMAGE_NOT_FOUND} on {home}, {'node-b' if home == 'node-a' else 'node-a'}"
     )
     assert (env.instance_id, env.job.status.kept) == (first, True)
     env.spec(image=OLD).run()
-    assert (env.instance_id, env.condition_tuple()) == (first, ("True", "Running", f"runs on {home}"))
+    assert (env.instance_id, env.condition_tuple()) == (first, ("True", "Running", f"is running on {home}"))
     assert set(pulls(env).values()) == {"rejected"}
 
 
@@ -149,7 +149,9 @@ def test_nodes_that_cannot_pull_the_image_are_reported() -> None:
     env.run()
     env.respond("start/1/1", "rejected", code=NO_IMAGE, error=IMAGE_NOT_FOUND).run()
     env.after(5).run()
-    problem = f"{IMAGE_NOT_FOUND} on node-a. Correct that; `rmctl restart ch/primary/web` tries again at once"
+    problem = (
+        f"{IMAGE_NOT_FOUND} on node-a. Fix the error, then run `rmctl restart ch/primary/web` to retry immediately"
+    )
     assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", "NoImage", f"cannot start: {problem}"),
         ("True", "NoImage", problem),
@@ -162,9 +164,9 @@ UNSHARED = "container.volumes: this node does not share /srv/x; start its agent 
 @pytest.mark.parametrize(
     ("other", "cause", "remedy"),
     [
-        (NOT_SHARED, "NotShared", "Correct that on one of them"),
-        (NO_IMAGE, "NotShared", "Correct that on one of them"),
-        (NO_PROGRAM, "NoProgram", "Install what is missing on one of them"),
+        (NOT_SHARED, "NotShared", "Fix this on one of these nodes"),
+        (NO_IMAGE, "NotShared", "Fix this on one of these nodes"),
+        (NO_PROGRAM, "NoProgram", "Install the missing program on one of these nodes"),
     ],
 )
 def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, cause: str, remedy: str) -> None:
@@ -176,7 +178,7 @@ def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, c
     second = env.job.status.node
     env.respond("start/1/2", "rejected", code=other, error=UNSHARED).run()
     env.after(5).run()
-    problem = f"{UNSHARED} on {first}, {second}. {remedy}; `rmctl restart ch/primary/web` tries again at once"
+    problem = f"{UNSHARED} on {first}, {second}. {remedy}, then run `rmctl restart ch/primary/web` to retry immediately"
     assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", cause, f"cannot start: {problem}"),
         ("True", cause, problem),
@@ -206,7 +208,11 @@ def test_bound_job_runs_only_on_its_node_and_reports_why_it_is_waiting() -> None
     assert env.job.status.node == "node-b"
     env.ended()
     env.state("node-b", silent=True).after(5).run()
-    assert env.condition_tuple() == ("False", "NoFit", "waits for a place: is bound to node-b, which is unreachable")
+    assert env.condition_tuple() == (
+        "False",
+        "NoFit",
+        "is waiting for a node: is pinned to node-b, which is unreachable",
+    )
     assert env.job.blocker_for("NoFit") == "is unreachable"
 
 
@@ -216,7 +222,7 @@ def test_binding_to_an_unknown_node_is_reported() -> None:
     assert env.condition_tuple() == (
         "False",
         "NoFit",
-        "waits for a place: is bound to node-x, and there is no such node",
+        "is waiting for a node: is pinned to node-x, which does not exist",
     )
 
 
@@ -234,7 +240,11 @@ def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
     home = env.job.status.node or ""
     assert env.job.status.data_node == home
     env.ended().state(home, silent=True).after(5).run()
-    assert env.condition_tuple() == ("False", "NoFit", f"waits for a place: is bound to {home}, which is unreachable")
+    assert env.condition_tuple() == (
+        "False",
+        "NoFit",
+        f"is waiting for a node: is pinned to {home}, which is unreachable",
+    )
 
 
 def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None:
@@ -243,7 +253,7 @@ def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None
     env.ended().state(home, silent=True, lost=True, given_up=True).after(5)
     decision = env.run()
     assert env.job.status.node not in (home, None)
-    assert f"begins with empty volumes: its data was on {home}, which was given up" in [
+    assert f"is starting with empty volumes: its data was on {home}, which was abandoned" in [
         e.message for e in decision.events
     ]
 
@@ -255,8 +265,8 @@ def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
     env.fleet.remove_node(home)
     del env.nodes[home]
     env.after(5).run()
-    lost = f"its data was on {home}, which does not exist any more; "
-    lost += "`rmctl restart ch/primary/web` starts it with empty volumes"
+    lost = f"its data was on {home}, which no longer exists; "
+    lost += "run `rmctl restart ch/primary/web` to start it with empty volumes"
     assert env.condition_tuple("Stalled") == ("True", "DataLost", lost)
     env.spec(restartedAt="2026-01-01T00:00:00Z").run()
     assert (env.job.status.node in (home, None), env.job.status.data_node) == (False, None)

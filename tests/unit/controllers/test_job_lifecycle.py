@@ -31,10 +31,10 @@ def test_allocation_and_start_command_are_one_decision() -> None:
     assert (start.request["instance"], start.request["attempt"]) == ("u-1.1.1", 1)
     assert start.request["spec"]["command"] == ["run"]
     assert (env.job.status.phase, env.job.status.node, env.job.status.attempt) == ("starting", "node-a", 1)
-    assert env.condition_tuple() == ("False", "Starting", "starts on node-a")
+    assert env.condition_tuple() == ("False", "Starting", "is starting on node-a")
     assert env.condition_tuple("Unschedulable") == ("False", "Placed", "node-a")
     assert [e.type for e in decision.events] == ["PlacementDecision"]
-    assert decision.events[0].message == "node-a of 2 nodes, tier local"
+    assert decision.events[0].message == "assigned to node-a (out of 2 nodes), tier local"
 
 
 @pytest.mark.req("F380")
@@ -61,15 +61,15 @@ def test_readiness_comes_only_from_the_agents_report() -> None:
     env = stage()
     env.run()
     env.respond("start/1/1", "applied").run()
-    assert env.condition_tuple() == ("False", "Starting", "starts on node-a")
+    assert env.condition_tuple() == ("False", "Starting", "is starting on node-a")
     env.report("running", pid=77).run()
-    assert env.condition_tuple() == ("False", "Starting", "runs on node-a and is not ready yet")
+    assert env.condition_tuple() == ("False", "Starting", "is running on node-a but is not ready yet")
     assert (env.job.status.phase, env.job.status.pid, env.job.status.ever_ran) == ("running", 77, True)
     env.report("ready").run()
-    assert env.condition_tuple() == ("True", "Running", "runs on node-a")
+    assert env.condition_tuple() == ("True", "Running", "is running on node-a")
     assert env.job.status.address == "at-node-a"
     env.report("ready", ready=False, not_ready_detail="tcp 8101 refuses").run()
-    assert env.condition_tuple() == ("False", "NotReady", "runs on node-a and is not ready: tcp 8101 refuses")
+    assert env.condition_tuple() == ("False", "NotReady", "is running on node-a but is not ready: tcp 8101 refuses")
     assert env.settle().requeue_after is None
 
 
@@ -78,7 +78,7 @@ def test_becoming_ready_emits_one_event() -> None:
     env.run()
     env.respond("start/1/1", "applied").report("running").after(2).report("ready")
     decision = env.run()
-    assert [(e.type, e.message) for e in decision.events] == [("JobUpdated", "running, then ready after 2s")]
+    assert [(e.type, e.message) for e in decision.events] == [("JobUpdated", "became ready after 2s")]
     assert env.run().events == ()
 
 
@@ -92,7 +92,7 @@ def test_becoming_ready_emits_one_event_despite_timestamp_rounding() -> None:
 
 def test_node_is_excluded_after_an_allocation_conflict() -> None:
     env = stage()
-    decision = env.decide(**{"node-a": "node-a has not enough free vcpu"})
+    decision = env.decide(**{"node-a": "node-a does not have enough free vcpu"})
     claim = decision.claims[0]
     assert isinstance(claim, Reserve)
     assert claim.allocation.node == "node-b"
@@ -103,11 +103,11 @@ def test_unschedulable_job_reports_the_placers_message() -> None:
     env = stage(requirements={"requiredCapacity": 6})
     decision = env.run()
     sentence = "no node fits: 2 nodes have 4 vcpu free, 6 needed"
-    assert env.condition_tuple() == ("False", "NoFit", f"waits for a place: {sentence}")
+    assert env.condition_tuple() == ("False", "NoFit", f"is waiting for a node: {sentence}")
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", sentence)
     assert (env.job.status.phase, env.job.status.node, env.job.status.waiting_since) == ("pending", None, START)
     assert [(e.type, e.severity, e.message) for e in decision.events] == [
-        ("PlacementFailed", "Warning", "noCapacityInAnyPool")
+        ("PlacementFailed", "Warning", "is unschedulable: no node in its pool fits")
     ]
     assert decision.requeue_after == 30
 
@@ -117,7 +117,7 @@ def test_plugin_rejection_is_not_reported_as_insufficient_capacity() -> None:
     night = Scheduling((Plugin("hours", admit=lambda request: "only at night"),))
     decision = JobController().decide(env.job, replace(env.view(), scheduling=night), Facts(now=START))
     events = [(event.message, event.payload["sentence"]) for event in decision.events]
-    assert events == [("notAdmitted", "hours: only at night")]
+    assert events == [("is unschedulable: a placement plugin rejected it", "hours: only at night")]
 
 
 @pytest.mark.req("FA53")
@@ -142,9 +142,9 @@ def test_placement_clears_the_waiting_state() -> None:
 def test_job_with_a_missing_pool_is_unschedulable() -> None:
     env = JobStage(pool=None)
     decision = env.run()
-    problem = "pool local does not exist; create it, or name another pool in the bundle"
+    problem = "pool local does not exist; create it, or specify a different pool in the bundle"
     assert env.condition_tuple("Unschedulable") == ("True", "NoPool", problem)
-    assert env.condition_tuple() == ("False", "NoFit", f"waits for a place: {problem}")
+    assert env.condition_tuple() == ("False", "NoFit", f"is waiting for a node: {problem}")
     assert decision.requeue_after == 30
 
 
@@ -153,7 +153,7 @@ def test_a_manual_job_is_dormant_until_it_is_started() -> None:
     env = stage(startMode="manual")
     decision = env.run()
     assert (env.job.status.phase, decision.claims, decision.requeue_after) == ("dormant", (), None)
-    assert env.condition_tuple() == ("True", "Dormant", "is stopped: `rmctl start ch/primary/web` starts it")
+    assert env.condition_tuple() == ("True", "Dormant", "is stopped: run `rmctl start ch/primary/web` to start it")
     env.spec(active=True).run()
     assert env.job.status.node == "node-a"
 
@@ -162,10 +162,10 @@ def test_a_manual_job_is_dormant_until_it_is_started() -> None:
 def test_deactivated_job_keeps_running_but_is_not_restarted() -> None:
     env = stage().up()
     env.spec(active=False).settle()
-    assert (env.condition_tuple(), len(env.allocations)) == (("True", "Running", "runs on node-a"), 1)
+    assert (env.condition_tuple(), len(env.allocations)) == (("True", "Running", "is running on node-a"), 1)
     env.ended()
     assert (env.job.status.phase, env.allocations) == ("dormant", {})
-    assert env.condition_tuple() == ("True", "Dormant", "is stopped: `rmctl start ch/primary/web` starts it")
+    assert env.condition_tuple() == ("True", "Dormant", "is stopped: run `rmctl start ch/primary/web` to start it")
 
 
 @pytest.mark.req("F24", "F25")
@@ -178,7 +178,11 @@ def test_scheduled_job_is_not_placed_before_the_lead_time() -> None:
     assert env.condition_tuple() == ("False", "Scheduled", "is scheduled to start at 1970-01-12T13:56:40Z")
     decision = env.after(540).run()
     assert (env.job.status.node, decision.effects, decision.requeue_after) == ("node-a", (), 60)
-    assert env.condition_tuple() == ("False", "Scheduled", "is placed on node-a and starts at 1970-01-12T13:56:40Z")
+    assert env.condition_tuple() == (
+        "False",
+        "Scheduled",
+        "is assigned to node-a and will start at 1970-01-12T13:56:40Z",
+    )
     decision = env.after(60).run()
     assert [e.key for e in decision.effects] == ["start/1/1"]
 
@@ -213,7 +217,10 @@ def test_a_changed_command_ends_the_old_instance_before_the_next_is_placed() -> 
     decision = env.run()
     assert [(e.kind, e.key, e.target) for e in decision.effects] == [("StopJob", "stop/1/1", "node-a")]
     assert (env.job.status.phase, env.job.status.run_generation, env.job.status.attempt) == ("stopping", 2, 1)
-    assert (env.condition_tuple(), decision.claims) == (("False", "Stopping", "stops on node-a, then restarts"), ())
+    assert (env.condition_tuple(), decision.claims) == (
+        ("False", "Stopping", "is stopping on node-a and will then restart"),
+        (),
+    )
     assert env.settle().effects == ()
     env.respond("stop/1/1", "applied").report("stopping", "u-1.1.1").settle()
     env.report("exited", "u-1.1.1", signal=15, ran_seconds=60)
@@ -281,7 +288,7 @@ def test_start_with_an_unknown_outcome_explains_how_to_resolve_it() -> None:
     assert stalled is not None
     assert env.job.blocker_for(stalled.reason) == env.condition("Ready").message
     command = "`rmctl effects resolve u-1:start/1/1 --reason WHY`"
-    assert stalled.message.endswith(f"run {command} with `--adopt u-1.1.1` if it started, with `--absent` if not")
+    assert stalled.message.endswith(f"run {command} with `--adopt u-1.1.1` if it started, or with `--absent` if not")
 
 
 def test_start_unknown_to_the_agent_fails_once_the_agent_is_connected() -> None:
@@ -300,7 +307,7 @@ def test_deletion_stops_the_instance_before_releasing_its_allocation() -> None:
     env.job = replace(env.job, deletion_timestamp=env.now)
     decision = env.run()
     assert [e.key for e in decision.effects] == ["stop/1/1"]
-    assert env.condition_tuple() == ("False", "Deleting", "is being deleted: stops on node-a")
+    assert env.condition_tuple() == ("False", "Deleting", "is being deleted: stopping on node-a")
     assert (env.settle().claims, env.gone) == ((), False)
     env.report("exited", signal=15)
     decision = env.run()

@@ -44,7 +44,7 @@ def test_the_target_is_prepared_while_the_old_instance_serves(moving):
     assert {key: claim.node for key, claim in moving.allocations.items()} == {OLD: "node-a", NEW: "node-b"}
     assert "stop/1/1" not in moving.effects
     assert moving.effects["prepare/1/2"].target == "node-b"
-    assert moving.condition_tuple() == ("True", "Moving", "runs on node-a, and moves to node-b")
+    assert moving.condition_tuple() == ("True", "Moving", "is running on node-a, and is moving to node-b")
 
 
 def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
@@ -52,7 +52,7 @@ def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
     assert phases(moving)[-1] == "stoppingSource"
     assert "stop/1/1" in moving.effects
     assert "begin/1/2" not in moving.effects
-    assert moving.condition_tuple() == ("False", "Stopping", "stops on node-a, then starts on node-b")
+    assert moving.condition_tuple() == ("False", "Stopping", "is stopping on node-a and will then start on node-b")
     moving.report("exited", OLD, code=0).run()
     assert moving.effects["begin/1/2"].target == "node-b"
     moving.respond("begin/1/2", "applied").report("running", NEW).run()
@@ -67,7 +67,7 @@ def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
     assert moving.slots == {}
 
 
-@pytest.mark.parametrize(("code", "why"), [(0, "the job has completed"), (1, "the job has been given up")])
+@pytest.mark.parametrize(("code", "why"), [(0, "the job has completed"), (1, "the job has failed")])
 def test_finished_job_is_not_moved_and_the_reason_is_reported(code, why):
     env = stage("node-a", "node-b", requirements={"maxRestartsPerHour": 0}).up().ended(code=code)
     env.migrate().run()
@@ -108,7 +108,7 @@ def test_an_abort_before_the_point_of_no_return_leaves_the_old_instance_alone(mo
     moving.report("exited", NEW, reason="stopped").reconcile_migrations().run()
     assert list(moving.allocations) == [OLD]
     assert moving.job.status.move is None
-    assert moving.condition_tuple() == ("True", "Running", "runs on node-a")
+    assert moving.condition_tuple() == ("True", "Running", "is running on node-a")
 
 
 @pytest.mark.req("F326")
@@ -143,7 +143,7 @@ def test_rejected_target_aborts_the_move_and_keeps_the_job_running(moving):
     moving.run()
     moving.respond("prepare/1/2", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="runAs: unknown").run()
     assert phases(moving)[-1] == "aborted"
-    assert moving.job.status.move.reason == "the new instance ended: node-b refused it: runAs: unknown"
+    assert moving.job.status.move.reason == "the new instance ended: node-b rejected the start: runAs: unknown"
     assert moving.job.status.terminal is None
     assert moving.condition_tuple()[:2] == ("True", "Running")
 
@@ -176,7 +176,11 @@ def test_with_overlap_the_old_instance_stops_once_the_new_one_is_ready():
     env.report("ready", NEW).run()
     assert phases(env)[-1] == "stoppingSource"
     assert "stop/1/1" in env.effects
-    assert env.condition_tuple() == ("True", "Moving", "runs on node-b, and the old instance on node-a stops")
+    assert env.condition_tuple() == (
+        "True",
+        "Moving",
+        "is running on node-b, and the old instance on node-a is stopping",
+    )
     env.report("exited", OLD, code=0).run()
     assert phases(env)[-1] == "done"
     assert list(env.allocations) == [NEW]
@@ -223,13 +227,13 @@ def test_second_migration_is_rejected(moving):
     moving.reconcile_migrations()
     first, second = moving.migrations
     assert (first.status.phase, second.status.phase) == ("preparing", "aborted")
-    assert second.status.reason == "AlreadyMoving: migration/3f9c1e2a moves this job"
+    assert second.status.reason == "AlreadyMoving: migration/3f9c1e2a is already moving this job"
 
 
 def test_a_job_is_prepared_while_the_other_replica_moves_and_stops_after_it(moving):
     prepared(moving.peer(permit="move"))
     assert phases(moving)[-1] == "preparing"
-    assert moving.job.status.move.reason == "is waiting: ch/backup/web is moving, and has to be ready again first"
+    assert moving.job.status.move.reason == "is waiting: ch/backup/web is moving and must be ready again first"
     assert (moving.job.status.disruption, moving.slots, moving.condition_tuple()[0]) == (None, {}, "True")
     moving.after(700).run()
     assert phases(moving)[-1] == "preparing", "the timeout is suspended"
@@ -293,7 +297,7 @@ def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_end
     assert env.condition_tuple() == (
         "False",
         "Stopping",
-        "runs on node-b with its old spec: it restarts after its move",
+        "is running on node-b with its old spec: it will restart after its move",
     )
     env.report("exited", OLD, code=0).run()
     assert phases(env)[-1] == "done"
@@ -301,7 +305,7 @@ def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_end
     assert env.job.status.run_generation == 2
 
 
-LAST_READY = "it is the last ready job, and ch/backup/web is not ready; --force does not wait"
+LAST_READY = "it is the last ready job, and ch/backup/web is not ready; use --force to proceed anyway"
 
 
 def test_move_requeues_while_waiting_for_the_other_replica(moving):
@@ -345,7 +349,7 @@ def test_a_move_holds_no_target_while_the_job_that_it_waits_for_is_unschedulable
         ({"strategy": "overlap"}, False),
         ({}, True),
     ],
-    ids=["forced", "without a gap", "its machine is taken away"],
+    ids=["forced", "without a gap", "its instance is reclaimed"],
 )
 def test_forced_overlapping_or_urgent_move_proceeds_while_the_other_replica_is_down(spec, urgent):
     env = stage("node-a", "node-b").up().migrate(**spec)
@@ -357,7 +361,7 @@ def test_forced_overlapping_or_urgent_move_proceeds_while_the_other_replica_is_d
 
 
 def test_a_forced_move_needs_a_reason():
-    with pytest.raises(Invalid, match="force: needs a reason"):
+    with pytest.raises(Invalid, match="force: requires a reason"):
         parse(MigrationSpec, {"job": "ch/primary/web", "force": True}, path="spec")
 
 
@@ -376,7 +380,7 @@ def test_a_move_that_has_not_begun_ends_with_its_drain(moving):
     moving.migrations[0] = replace(moving.migrations[0], labels={DRAIN_LABEL: "d-1"})
     moving.abandoned = frozenset({moving.migrations[0].name})
     moving.run()
-    assert (moving.job.status.move.phase, moving.job.status.move.reason) == ("aborted", "the drain of node-a is over")
+    assert (moving.job.status.move.phase, moving.job.status.move.reason) == ("aborted", "the drain of node-a has ended")
 
 
 def test_next_move_waits_until_an_aborted_move_is_cleaned_up(moving):
@@ -404,7 +408,7 @@ def test_co_located_jobs_move_together():
     env.up().migrate()
     env.siblings[0] = replace(env.siblings[0], node="node-a")
     env.run()
-    assert env.job.status.move.reason.startswith("waits for a place: must stay on one node with ch/primary/log")
+    assert env.job.status.move.reason.startswith("is waiting for a node: must share a node with ch/primary/log")
     env.siblings[0] = replace(env.siblings[0], is_moving=True)
     env.run()
     assert phases(env)[-1] == "preparing"

@@ -22,7 +22,11 @@ def lost(env: JobStage, name: str = "node-a") -> JobStage:
 def test_silent_node_only_sets_readiness_to_unknown() -> None:
     env = silent(stage().up())
     decision = env.run()
-    assert env.condition_tuple() == ("Unknown", "NodeSilent", "runs on node-a, which has been silent since 13:46:40Z")
+    assert env.condition_tuple() == (
+        "Unknown",
+        "NodeSilent",
+        "is running on node-a, which has not responded since 13:46:40Z",
+    )
     assert (decision.claims, decision.effects, env.job.status.phase) == ((), (), "running")
 
 
@@ -34,7 +38,10 @@ def test_job_on_a_lost_node_is_rescheduled_immediately() -> None:
     status = env.job.status
     assert (status.node, status.attempt, status.restarts.lost, status.restarts.failed) == ("node-b", 2, 1, 0)
     assert status.restarts.at == (env.now,)
-    assert [e.message for e in decision.events] == ["lost with node-a", "node-b of 2 nodes, tier local"]
+    assert [e.message for e in decision.events] == [
+        "lost with node-a",
+        "assigned to node-b (out of 2 nodes), tier local",
+    ]
 
 
 def test_backoff_after_node_loss_reports_the_loss_not_the_previous_exit() -> None:
@@ -60,7 +67,7 @@ def test_stale_instance_is_stopped_when_a_lost_node_returns() -> None:
     env.state("node-a", silent=False, lost=False, connected=True)
     decision = env.run()
     assert [(e.kind, e.key, e.target) for e in decision.effects] == [("StopJob", "stop/1/1", "node-a")]
-    assert (env.condition_tuple(), env.settle().effects) == (("True", "Running", "runs on node-b"), ())
+    assert (env.condition_tuple(), env.settle().effects) == (("True", "Running", "is running on node-b"), ())
 
 
 def test_job_that_fits_nowhere_else_resumes_when_its_lost_node_returns() -> None:
@@ -68,11 +75,11 @@ def test_job_that_fits_nowhere_else_resumes_when_its_lost_node_returns() -> None
     decision = env.run()
     assert (decision.claims, env.job.status.attempt, env.job.status.phase) == ((), 1, "pending")
     assert (env.job.status.node, env.job.status.instance_id) == (None, "u-1.1.1")
-    assert env.condition_tuple() == ("False", "NoFit", "waits for a place: no node fits: 1 node is unreachable")
+    assert env.condition_tuple() == ("False", "NoFit", "is waiting for a node: no node fits: 1 node is unreachable")
     assert [e.type for e in decision.events] == ["JobUpdated", "PlacementFailed"]
     assert [e.type for e in env.after(30).run().events] == ["PlacementFailed"]
     env.state("node-a", silent=False, lost=False, connected=True).run()
-    assert env.condition_tuple() == ("True", "Running", "runs on node-a")
+    assert env.condition_tuple() == ("True", "Running", "is running on node-a")
     assert (env.job.status.attempt, env.job.status.restarts.lost, env.job.status.waiting_since) == (1, 0, None)
 
 
@@ -96,9 +103,9 @@ def test_on_disconnect_hold_waits_for_the_node_or_an_operator() -> None:
     assert env.condition_tuple() == (
         "Unknown",
         "NodeSilent",
-        "runs on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`",
+        "is running on node-a, which is lost; waiting for it to return, or for `rmctl node lost node-a`",
     )
-    assert env.job.blocker_for("NodeSilent") == "is lost; waits for its return, or for `rmctl node lost node-a`"
+    assert env.job.blocker_for("NodeSilent") == "is lost; waiting for it to return, or for `rmctl node lost node-a`"
     env.state("node-a", given_up=True).run()
     assert (env.job.status.node, env.job.status.restarts.lost, env.job.status.blocker) == ("node-b", 1, None)
 
@@ -180,13 +187,13 @@ def test_deletion_waits_for_a_silent_node_but_not_a_lost_one() -> None:
     env = stage().up()
     env.job = replace(env.job, deletion_timestamp=env.now)
     silent(env).settle()
-    remedy = "waits until the node counts as lost, or for `rmctl node lost node-a`"
+    remedy = "waiting until it is declared lost, or for `rmctl node lost node-a`"
     assert env.condition_tuple() == (
         "False",
         "Deleting",
-        f"is being deleted: stops on node-a, which is silent; {remedy}",
+        f"is being deleted: stopping on node-a, which is not responding; {remedy}",
     )
-    assert env.job.blocker_for("Deleting") == f"stops on node-a, which is silent; {remedy}"
+    assert env.job.blocker_for("Deleting") == f"stopping on node-a, which is not responding; {remedy}"
     lost(env).run()
     assert (env.gone, env.allocations) == (True, {})
 
@@ -208,7 +215,10 @@ def test_deleting_a_held_job_on_a_lost_node_suggests_a_remedy() -> None:
     assert env.condition_tuple() == (
         "False",
         "Deleting",
-        "is being deleted: stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`",
+        (
+            "is being deleted: stopping on node-a, which is lost; waiting for it to return, "
+            "or for `rmctl node lost node-a`"
+        ),
     )
 
 
@@ -225,8 +235,9 @@ def test_unfenced_instance_is_not_replaced_after_switching_to_stop() -> None:
         "Unknown",
         "NodeSilent",
         (
-            "runs on node-a, which is lost; it was started before onDisconnect became stop, so its node does not "
-            "stop it; waits for its return, or for `rmctl node lost node-a`"
+            "is running on node-a, which is lost; it was started before onDisconnect was set to stop, "
+            "so its node will not "
+            "stop it; waiting for it to return, or for `rmctl node lost node-a`"
         ),
     )
     env.state("node-a", given_up=True).run()
@@ -240,8 +251,9 @@ def test_new_run_waits_for_an_unfenced_old_instance() -> None:
         "Unknown",
         "NodeSilent",
         (
-            "is stopping on node-a, which is lost; it was started before onDisconnect became stop, so its node does "
-            "not stop it; waits for its return, or for `rmctl node lost node-a`"
+            "is stopping on node-a, which is lost; it was started before onDisconnect was set to stop, "
+            "so its node will "
+            "not stop it; waiting for it to return, or for `rmctl node lost node-a`"
         ),
     )
     env.state("node-a", given_up=True)

@@ -143,7 +143,7 @@ def test_stop_now_ends_a_run_to_completion_job_and_warns_that_none_is_left():
     env.spec(active=False, restartedAt=rfc3339(START)).run()
     warnings = [event.message for event in env.events if event.type == "LastReadyDisrupted"]
     assert (disturbed(env), permit(env)) == (True, "stop")
-    assert warnings == ["ch/primary/web is being stopped, and no other job of its entry is ready"]
+    assert warnings == ["ch/primary/web is being stopped, and no other job in its entry is ready"]
 
 
 def test_a_forced_drain_stops_waiting_for_permits_in_the_last_third_of_its_timeout():

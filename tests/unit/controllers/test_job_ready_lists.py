@@ -67,7 +67,7 @@ def test_agent_receives_a_ready_list_rendered_like_a_plain_list() -> None:
 
 def test_a_changed_list_is_written_once_without_a_permit_and_the_job_stays_ready() -> None:
     proxy = relist(a_proxy(), WEB_2)
-    assert (proxy.condition_tuple(), proxy.job.status.disruption) == (("True", "Running", "runs on node-a"), None)
+    assert (proxy.condition_tuple(), proxy.job.status.disruption) == (("True", "Running", "is running on node-a"), None)
     assert deliver(proxy) == "at-node-b:82;"
     relist(proxy, WEB_2 | {"movedFrom": "node-c"}).spec(priority=5).settle()
     assert open_writes(proxy) == []
@@ -116,7 +116,7 @@ def test_list_writes_substitute_for_a_pruned_file_write() -> None:
 def test_rejected_list_stalls_the_job_and_is_not_retried() -> None:
     proxy = relist(a_proxy(), WEB_2)
     proxy.respond(*open_writes(proxy), "rejected", code="JOB_REJECTED_NO_PROGRAM", error="up is a directory").settle()
-    problem = "up is a directory. Correct that; `rmctl restart ch/primary/proxy` starts with the new ones"
+    problem = "up is a directory. Fix the error, then run `rmctl restart ch/primary/proxy` to apply the new files"
     assert (proxy.condition_tuple("Stalled"), in_use(proxy), open_writes(proxy)) == (
         ("True", "FilesRefused", problem),
         [81, 82],
@@ -193,7 +193,10 @@ def test_stop_waits_for_the_signal_and_the_reload_delay(cause: str) -> None:
 def test_stop_reports_what_it_is_waiting_for_and_times_out() -> None:
     web = listed_by(a_proxy(), a_web())
     update(web)
-    waiting = "stops on node-a, then restarts; the stop is waiting for ch/primary/proxy to reload without its address"
+    waiting = (
+        "is stopping on node-a and will then restart; "
+        "the stop is waiting for ch/primary/proxy to reload without its address"
+    )
     assert (web.condition_tuple(), web.settle().requeue_after) == (
         ("False", "Stopping", waiting),
         SIGNAL_TIMEOUT_SECONDS,

@@ -26,7 +26,7 @@ def test_failure_is_counted_and_the_allocation_is_held_until_the_next_start() ->
         "Recovering",
         "is restarting: exit 3 after 2.5s, next start at 13:46:45Z. 0 of 6 restarts used.",
     )
-    assert env.condition_tuple("Unschedulable") == ("False", "Placed", "node-a, capacity kept for the next start")
+    assert env.condition_tuple("Unschedulable") == ("False", "Placed", "node-a, capacity held for the next start")
     assert [(e.type, e.severity, e.message) for e in decision.events] == [("JobUpdated", "Warning", "exit 3")]
     assert status.last_exit is not None
     assert (status.last_exit.code, status.last_exit.node, status.last_exit.attempt) == (3, "node-a", 1)
@@ -77,7 +77,11 @@ def test_two_consecutive_failures_are_a_crash_loop() -> None:
     crash(env)
     assert env.condition("CrashLooping") is None
     env.ended(code=1)
-    assert env.condition_tuple("CrashLooping") == ("True", "RepeatedExit", "2 failures in a row, the last: exit 1")
+    assert env.condition_tuple("CrashLooping") == (
+        "True",
+        "RepeatedExit",
+        "2 consecutive failures, most recently: exit 1",
+    )
     assert env.condition_tuple() == (
         "False",
         "CrashLooping",
@@ -85,7 +89,7 @@ def test_two_consecutive_failures_are_a_crash_loop() -> None:
     )
     env.after(10).run()
     complete_start(env)
-    assert env.condition_tuple("CrashLooping") == ("False", "Running", "2 failures in a row, the last: exit 1")
+    assert env.condition_tuple("CrashLooping") == ("False", "Running", "2 consecutive failures, most recently: exit 1")
 
 
 @pytest.mark.req("F129", "F131", "F139", "FA9")
@@ -94,15 +98,15 @@ def test_job_fails_permanently_when_it_exceeds_the_restart_limit() -> None:
     crash(env)
     env.ended()
     looping = "keeps crashing: exit 1 after 2.5s, next start at 13:46:55Z. 1 of 2 restarts used"
-    assert env.condition_tuple() == ("False", "CrashLooping", f"{looping}: one more exit breaks bundle/ch.")
+    assert env.condition_tuple() == ("False", "CrashLooping", f"{looping}: one more exit will break bundle/ch.")
     env.after(10).run()
     complete_start(env)
     env.report("exited", code=1, ran_seconds=2.5)
     decision = env.run()
-    message = "exit 1; all 2 restarts of the last hour are used (13:46:45Z, 13:46:55Z)"
+    message = "exit 1; reached its restart limit of 2 per hour (13:46:45Z, 13:46:55Z)"
     assert env.job.status.terminal == f"RestartCeiling: {message}"
     assert (env.job.status.phase, env.allocations) == ("dropped", {})
-    assert env.condition_tuple() == ("False", "Dropped", f"is given up: {message}")
+    assert env.condition_tuple() == ("False", "Dropped", f"has failed and will not be restarted: {message}")
     assert env.condition_tuple("Stalled") == (
         "True",
         "RestartCeiling",
@@ -198,7 +202,7 @@ def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_count
     assert env.condition_tuple() == (
         "False",
         "Starting",
-        "is placed again: node-a refused the start: 0.5 of 2 vcpu free, next start at 13:46:45Z",
+        "is being rescheduled: node-a rejected the start: 0.5 of 2 vcpu free, next start at 13:46:45Z",
     )
     (event,) = decision.events
     assert (event.type, event.message) == ("JobRejected", f"node-a: {REFUSAL}: 0.5 of 2 vcpu free")
@@ -210,12 +214,12 @@ def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_count
 def test_only_node_is_retried_after_a_rejection() -> None:
     env = stage("node-a")
     env.run()
-    env.respond("start/1/1", "rejected", code=REFUSAL, error="no room").run()
+    env.respond("start/1/1", "rejected", code=REFUSAL, error="no capacity").run()
     decision = env.after(5).run()
     assert env.condition_tuple("Unschedulable") == (
         "True",
         "NoFit",
-        "no node fits: 1 node is excluded: refused the start: no room",
+        "no node fits: 1 node is excluded: rejected the start: no capacity",
     )
     assert decision.requeue_after == 5
     env.after(5).run()
@@ -228,7 +232,7 @@ def test_bundle_change_resets_restart_history_without_restarting_the_job() -> No
     crash(env)
     env.spec(historyGeneration=2).settle()
     assert (env.job.status.restarts.at, env.job.status.restarts.failed) == ((), 1)
-    assert env.condition_tuple() == ("True", "Running", "runs on node-b")
+    assert env.condition_tuple() == ("True", "Running", "is running on node-b")
 
 
 @pytest.mark.req("F77")
@@ -248,13 +252,13 @@ def test_restart_clears_a_terminal_failure_and_starts_a_new_run() -> None:
 def test_broken_bundle_stops_placement_but_keeps_running_jobs() -> None:
     env = stage().up()
     env.spec(placingStopped=True)
-    assert (env.settle().effects, env.condition_tuple()) == ((), ("True", "Running", "runs on node-a"))
+    assert (env.settle().effects, env.condition_tuple()) == ((), ("True", "Running", "is running on node-a"))
     env.ended()
     assert (env.job.status.phase, env.allocations) == ("pending", {})
     assert env.condition_tuple() == (
         "False",
         "Broken",
-        "is not placed: bundle/ch is broken. `rmctl why bundle/ch` names the cause",
+        "will not be scheduled: bundle/ch is broken. Run `rmctl why bundle/ch` for details",
     )
     assert env.settle().requeue_after is None
 
@@ -268,14 +272,14 @@ def test_broken_bundle_cancels_a_pending_restart() -> None:
     assert env.condition_tuple() == (
         "False",
         "Broken",
-        "is not placed: bundle/ch is broken. `rmctl why bundle/ch` names the cause",
+        "will not be scheduled: bundle/ch is broken. Run `rmctl why bundle/ch` for details",
     )
 
 
 def test_rejected_start_enqueues_the_node() -> None:
     env = stage()
     env.run()
-    env.respond("start/1/1", "rejected", code=REFUSAL, error="no room")
+    env.respond("start/1/1", "rejected", code=REFUSAL, error="no capacity")
     assert Ref("node", "node-a") in env.run().enqueue
 
 
@@ -331,7 +335,7 @@ def test_service_returns_to_its_node_if_the_next_node_lacks_its_executable() -> 
     env.after(5).run()
     assert lacks_program(env) != home
     complete_start(env)
-    assert (env.job.status.node, env.condition_tuple()) == (home, ("True", "Running", f"runs on {home}"))
+    assert (env.job.status.node, env.condition_tuple()) == (home, ("True", "Running", f"is running on {home}"))
     assert (env.job.status.restarts.failed, env.job.status.terminal) == (1, None)
 
 
@@ -340,12 +344,12 @@ def test_executable_missing_on_every_node_stalls_the_job_and_is_retried_after_fi
     env = stage()
     env.run()
     assert {lacks_program(env), lacks_program(env)} == {"node-a", "node-b"}
-    problem = f"{MISSING} on node-a, node-b. Install what is missing on one of them; "
-    problem += "`rmctl restart ch/primary/web` tries again at once"
+    problem = f"{MISSING} on node-a, node-b. Install the missing program on one of these nodes, then run "
+    problem += "`rmctl restart ch/primary/web` to retry immediately"
     assert env.condition_tuple("Stalled") == ("True", "NoProgram", problem)
     assert env.condition_tuple() == ("False", "NoProgram", f"cannot start: {problem}")
     assert env.job.blocker_for("NoProgram") == f"{MISSING} on node-a, node-b"
-    assert env.cited[-1].message == "noProgram"
+    assert env.cited[-1].message == "is unschedulable: every node that fits has rejected its start"
     env.after(280).run()
     assert env.job.status.phase == "pending"
     env.after(20).run()

@@ -37,26 +37,30 @@ def test_changed_files_are_written_without_a_restart() -> None:
         "files": files(a="2"),
         "signal": "HUP",
     }
-    message = "runs on node-a with its old files: the new ones are being written"
+    message = "is running on node-a with its old files: the new files are being written"
     assert (env.condition_tuple(), env.job.status.kept) == (("False", "Reloading", message), True)
 
-    env.respond("files/1/1/2", "pending", error="no space for files").run()
-    assert env.condition_tuple() == ("False", "Reloading", "runs on node-a with its old files: no space for files")
+    env.respond("files/1/1/2", "pending", error="no disk space left for the job's files").run()
+    assert env.condition_tuple() == (
+        "False",
+        "Reloading",
+        "is running on node-a with its old files: no disk space left for the job's files",
+    )
 
     env.respond("files/1/1/2", "applied").run()
     assert env.run().requeue_after == 2
     assert env.condition_tuple() == (
         "False",
         "Reloading",
-        "runs on node-a with its old files: it has to stay ready after SIGHUP",
+        "is running on node-a with its old files: checking that it stays ready after SIGHUP",
     )
     env.after(2).run()
     assert (env.condition_tuple(), env.job.status.kept, env.instance_id) == (
-        ("True", "Running", "runs on node-a"),
+        ("True", "Running", "is running on node-a"),
         False,
         first,
     )
-    assert reload_events(env) == ["has its changed files, and got SIGHUP on node-a"]
+    assert reload_events(env) == ["received its updated files and SIGHUP on node-a"]
 
     env.spec(priority=5).run()
     assert list(writes(env)) == ["files/1/1/2"]
@@ -96,10 +100,10 @@ def test_rejected_write_stalls_the_job_without_interrupting_it() -> None:
         "files/1/1/2", "rejected", code="JOB_REJECTED_NO_PROGRAM", error='files: "a" is a directory on this node'
     )
     env.run()
-    problem = 'files: "a" is a directory on this node. Correct that; '
-    problem += "`rmctl restart ch/primary/web` starts with the new ones"
+    problem = 'files: "a" is a directory on this node. Fix the error, then run '
+    problem += "`rmctl restart ch/primary/web` to apply the new files"
     assert env.condition_tuple("Stalled") == ("True", "FilesRefused", problem)
-    assert env.condition_tuple() == ("False", "FilesRefused", f"runs on node-a with its old files: {problem}")
+    assert env.condition_tuple() == ("False", "FilesRefused", f"is running on node-a with its old files: {problem}")
     assert len(writes(env)) == 1
 
 
@@ -122,7 +126,7 @@ def test_the_next_instance_starts_with_the_changed_files() -> None:
     assert env.effects["start/1/2"].request["spec"]["files"] == files(a="2")
     complete_start(env)
     env.run()
-    assert (len(writes(env)), env.condition_tuple()) == (1, ("True", "Running", "runs on node-a"))
+    assert (len(writes(env)), env.condition_tuple()) == (1, ("True", "Running", "is running on node-a"))
 
 
 def test_without_a_signal_a_changed_file_restarts() -> None:

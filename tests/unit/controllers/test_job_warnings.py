@@ -11,7 +11,7 @@ from rmctl.resources.names import Ref
 from tests.unit.controllers.test_admission import FakeCluster, an_entry, spec_of
 
 ENV = {"env": {"CUDA_VISIBLE_DEVICES": "0"}}
-IGNORED = "ignored on nodes with GPUs, where rmctl sets it to the job's own; request GPUs in requirements.devices"
+IGNORED = "ignored on nodes with GPUs, where rmctl sets it to the job's GPUs; request GPUs in requirements.devices"
 KNOWN = FakeCluster(templates={("default", "cuda"): ENV}, secrets=frozenset({("default", "gpus", "ids")}))
 
 

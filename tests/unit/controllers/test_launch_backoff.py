@@ -41,7 +41,7 @@ def backoffs(entries: tuple[LaunchBackoff, ...], now: float = NOW) -> list[tuple
 def fail(
     pool: PoolSpec, code: str, seconds: float = 0, *known: LaunchBackoff, tier: str = "one"
 ) -> tuple[LaunchBackoff, ...]:
-    failure = LaunchFailure(code, "the provider's words", "", accepted=code == "BOOT_TIMEOUT")
+    failure = LaunchFailure(code, "provider message", "", accepted=code == "BOOT_TIMEOUT")
     return backoff.after_launch_failure(failure, seconds, launched(pool, tier), pool, Supply(sold_out=known), NOW)
 
 

@@ -56,7 +56,7 @@ def test_each_replica_has_every_member() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "third"),
+    ("port", "third"),
     [
         ("8101+/tcp", "8103/tcp"),
         ("8101/tcp", "8101/tcp"),
@@ -66,8 +66,8 @@ def test_each_replica_has_every_member() -> None:
         ("0080+/udp", "82/udp"),
     ],
 )
-def test_only_ports_with_a_plus_are_incremented(given: str, third: str) -> None:
-    entry = a_job_entry(image="nginx:1.27", count=3, **ports(given))
+def test_only_ports_with_a_plus_are_incremented(port: str, third: str) -> None:
+    entry = a_job_entry(image="nginx:1.27", count=3, **ports(port))
     assert specs(entry)["web-3"].requirements.required_host_ports == (third,)
 
 
@@ -124,21 +124,27 @@ def test_entry_separated_from_itself_separates_its_members() -> None:
 @pytest.mark.parametrize(
     ("entries", "message"),
     [
-        ([a_job_entry(count=0)], "spec.jobs[0].count: must be >= 1, got 0; `rmctl stop` stops jobs and keeps them"),
+        (
+            [a_job_entry(count=0)],
+            "spec.jobs[0].count: must be >= 1, got 0; use `rmctl stop` to stop jobs without deleting them",
+        ),
         ([a_job_entry(count=65)], "spec.jobs[0].count: must be <= 64, got 65"),
         (
             [a_job_entry(count=2), a_job_entry("web-2")],
-            'spec.jobs[1].jobName: "web-2" is a job of "web", which has count: 2',
+            'spec.jobs[1].jobName: "web-2" clashes with a replica of "web", which has count: 2',
         ),
         (
             [a_job_entry("a", count=40), a_job_entry("b", count=30)],
-            "spec.jobs: 70 jobs, since some have a count; at most 64",
+            "spec.jobs: must have at most 64 jobs including count, got 70",
         ),
-        ([a_job_entry("x" * 62, count=2)], "spec.jobs[0].jobName: at most 61 characters with count: 2"),
-        ([a_job_entry(separateFrom=["web"])], "spec.jobs[0].separateFrom: web → web"),
+        ([a_job_entry("x" * 62, count=2)], "spec.jobs[0].jobName: must be at most 61 characters with count: 2"),
+        (
+            [a_job_entry(separateFrom=["web"])],
+            'spec.jobs[0].separateFrom: "web" cannot be separated from itself unless count is set',
+        ),
         (
             [a_job_entry(count=5, **ports("65534+/tcp"))],
-            f'{PORTS}: "65534+/tcp" gives member 5 the port 65538; 65535 is the highest',
+            f'{PORTS}: "65534+/tcp" would assign port 65538 to member 5, but the maximum is 65535',
         ),
         (
             [a_job_entry(count=2, command=["serve", "${port}"])],
@@ -146,11 +152,11 @@ def test_entry_separated_from_itself_separates_its_members() -> None:
         ),
         (
             [a_job_entry(count=2, readiness={"http": "http://localhost:8101/"}, **ports("8101+/tcp"))],
-            "spec.jobs[0].readiness.http: only the first of the 2 jobs has port 8101; write ${port}",
+            "spec.jobs[0].readiness.http: only the first of the 2 jobs has port 8101; use ${port}",
         ),
         (
             [a_job_entry(count=2, **ports("80/tcp")), a_job_entry("side", coLocateWith=["web"])],
-            f'{PORTS}: 80/tcp is taken by "web", which shares the node',
+            f'{PORTS}: 80/tcp is already used by co-located job "web"',
         ),
         (
             [a_job_entry(count=2, separateFrom=["web"]), a_job_entry("side", coLocateWith=["web"])],
@@ -169,7 +175,7 @@ def test_port_conflict_between_members_suggests_incrementing_ports() -> None:
     env.run()
     ready = env.condition_tuple()
     assert ready is not None
-    assert ready[2].endswith("; 8101/tcp is taken on 1 node by other jobs of its entry: write 8101+ instead")
+    assert ready[2].endswith("; 8101/tcp is in use on 1 node by other replicas of this job: use 8101+ instead")
 
 
 def test_member_prefers_the_node_with_the_fewest_other_members() -> None:

@@ -22,8 +22,8 @@ def test_connected_node_is_running_and_schedulable() -> None:
     decision = env.run()
     status = env.node.status
     assert (status.phase, status.address, status.zone, status.boot_id) == ("running", "10.0.0.1", "z", "boot-1")
-    assert env.condition_tuple() == ("True", "Connected", "is connected, 1.5 of 4 vcpu claimed, 1 job")
-    assert env.condition_tuple("Schedulable") == ("True", "Open", "takes new jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 1.5 of 4 vCPU claimed, 1 job")
+    assert env.condition_tuple("Schedulable") == ("True", "Open", "is accepting new jobs")
     assert (status.jobs, status.ports, status.last_heartbeat) == (("ch/primary/web",), ("8101/tcp",), None)
     assert (decision.requeue_after, blocks_of(decision)) == (15, ())
     assert [e.type for e in decision.events] == ["NodeStarted"]
@@ -35,7 +35,7 @@ def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> Non
     env = NodeStage(claims=[an_allocation(), other])
     env.run()
     assert env.node.status.jobs == ("ch/primary/web", "ch/primary/web")
-    assert env.condition_tuple() == ("True", "Connected", "is connected, 3 of 4 vcpu claimed, 2 jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 3 of 4 vCPU claimed, 2 jobs")
 
 
 @pytest.mark.req("F198", "F199", "F202", "F203")
@@ -51,9 +51,9 @@ def test_amounts_are_total_cap_reserved_and_free() -> None:
 
 
 @pytest.mark.req("F200", "F201", "F416")
-@pytest.mark.parametrize(("told", "cap"), [(1.0, 4), (0.5, 2), (0, 4), (-1, 4), (4, 4), (float("nan"), 4)])
-def test_out_of_range_utilization_cap_means_full_capacity(told: float, cap: float) -> None:
-    env = NodeStage(facts=facts(utilization_cap=told))
+@pytest.mark.parametrize(("reported", "cap"), [(1.0, 4), (0.5, 2), (0, 4), (-1, 4), (4, 4), (float("nan"), 4)])
+def test_out_of_range_utilization_cap_means_full_capacity(reported: float, cap: float) -> None:
+    env = NodeStage(facts=facts(utilization_cap=reported))
     env.run()
     assert env.node.status.capacity["vcpu"].cap == cap
 
@@ -77,7 +77,7 @@ def test_node_that_never_connected_suggests_the_join_command() -> None:
     assert env.condition_tuple() == (
         "False",
         "NoInventory",
-        "has never connected: `rmctl node join node-a` prints the command to run there",
+        "has never connected. Run `rmctl node join node-a` to get its join command",
     )
     assert env.condition_tuple("Schedulable") == ("False", "NoInventory", "has not reported its capacity yet")
 
@@ -85,18 +85,18 @@ def test_node_that_never_connected_suggests_the_join_command() -> None:
 def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
     env = NodeStage(facts=facts(problem="the directory of its agent, /srv/a, is gone"))
     env.run()
-    remedy = "Stop the agent, and start it anew with the command of `rmctl node join node-a`"
+    remedy = "Stop the agent and restart it with the command printed by `rmctl node join node-a`"
     message = f"cannot run jobs: the directory of its agent, /srv/a, is gone. {remedy}"
     assert env.condition_tuple() == ("False", "AgentFailed", message)
     assert env.condition_tuple("Schedulable") == (
         "False",
         "AgentFailed",
-        "takes no new jobs: its agent cannot start any",
+        "is not accepting new jobs: its agent cannot start any",
     )
     assert [row.reason for row in env.rows] == ["not ready"]
     env.facts = facts()
     env.run()
-    assert (env.condition_tuple("Schedulable"), env.rows) == (("True", "Open", "takes new jobs"), [])
+    assert (env.condition_tuple("Schedulable"), env.rows) == (("True", "Open", "is accepting new jobs"), [])
 
 
 @pytest.mark.req("F371", "F372")
@@ -106,11 +106,15 @@ def test_node_goes_silent_then_lost_then_recovers() -> None:
     assert env.at(14.9).requeue_after == pytest.approx(0.1)
     decision = env.at(15)
     assert (env.node.status.phase, decision.requeue_after) == ("silent", 45)
-    assert env.condition_tuple() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
+    assert env.condition_tuple() == (
+        "Unknown",
+        "Silent",
+        "is not responding; it will be declared lost after 1m without a heartbeat",
+    )
     assert env.condition_tuple("Schedulable") == (
         "False",
         "Unreachable",
-        "is unreachable: its agent sends no heartbeats",
+        "is unreachable: its agent is not sending heartbeats",
     )
     assert blocks_of(decision) == (Block("node-a", "unreachable"),)
     assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopping"])
@@ -118,7 +122,7 @@ def test_node_goes_silent_then_lost_then_recovers() -> None:
     decision = env.at(60)
     assert (env.node.status.phase, env.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
     remedy = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
-    assert env.condition_tuple() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
+    assert env.condition_tuple() == ("False", "Lost", f"is lost: its agent is not sending heartbeats. {remedy}")
     assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
     env.facts = facts(NOW + 70)
     decision = env.at(71)
@@ -172,7 +176,7 @@ def test_lowered_lost_timeout_does_not_apply_until_the_agent_knows_it() -> None:
     assert env.condition_tuple("Ready") == (
         "Unknown",
         "Silent",
-        "is silent; counts as lost after 1m without a heartbeat",
+        "is not responding; it will be declared lost after 1m without a heartbeat",
     )
     env.at(60)
     assert env.node.status.phase == "lost"
@@ -231,8 +235,12 @@ def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:
     env.at(15)
     decision = env.at(60)
     assert (env.node.status.phase, decision.requeue_after) == ("silent", 5)
-    cause = "3 of 10 nodes of pool local are silent. Check what these nodes share"
-    assert env.condition_tuple() == ("Unknown", "Silent", f"is silent, and does not count as lost while {cause}")
+    cause = "3 of 10 nodes in pool local are silent. Look for a common cause"
+    assert env.condition_tuple() == (
+        "Unknown",
+        "Silent",
+        f"is not responding, but will not be declared lost while {cause}",
+    )
     env.others = Silence(10, ("b",))
     env.at(65)
     assert env.node.status.phase == "lost"
@@ -257,7 +265,7 @@ def test_operator_can_declare_a_silent_node_lost_despite_the_brake() -> None:
     env.node = replace(env.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
     env.at(25)
     assert (env.node.status.phase, env.node.status.given_up) == ("lost", True)
-    assert env.condition_tuple() == ("False", "Lost", "is lost, and was given up")
+    assert env.condition_tuple() == ("False", "Lost", "is lost and is not expected to return")
     env.facts = facts(NOW + 90)
     env.at(91)
     assert (env.node.status.phase, env.node.status.given_up) == ("running", False)
@@ -292,9 +300,9 @@ def test_cordon_reports_its_reason_and_the_uncordon_command() -> None:
     assert env.condition_tuple("Schedulable") == (
         "False",
         "Cordoned",
-        "is cordoned: kernel update. `rmctl uncordon node-a` allows new jobs",
+        "is cordoned: kernel update. Run `rmctl uncordon node-a` to allow new jobs",
     )
-    assert env.condition_tuple() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 0 of 4 vCPU claimed, 0 jobs")
     assert (blocks_of(decision), [(r.reason, r.by) for r in env.node.status.no_schedule]) == (
         (),
         [("cordoned", "spec")],
@@ -304,7 +312,7 @@ def test_cordon_reports_its_reason_and_the_uncordon_command() -> None:
 def test_dedicated_node_is_unschedulable_for_other_jobs() -> None:
     env = NodeStage(a_node(taints=[{"key": "dedicated", "value": "acme"}]))
     assert blocks_of(env.run()) == (Block("node-a", "dedicated=acme"),)
-    assert env.condition_tuple("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
+    assert env.condition_tuple("Schedulable") == ("False", "Dedicated", "is dedicated to acme")
     env.node = replace(a_node(), status=env.node.status)
     assert blocks_of(env.run()) == (Unblock("node-a", "dedicated=acme"),)
 
@@ -321,7 +329,7 @@ def test_cloud_node_launches_its_instance() -> None:
     instance = {"shape": {"instanceType": "m", "totalCapacity": 2, "totalCores": 2}, "machine": {"image": "ami-1"}}
     env = NodeStage(a_node(provider="aws", instance=instance), facts=None)
     assert [effect.kind for effect in env.run().effects] == ["RunMachine"]
-    assert env.condition_tuple() == ("False", "Provisioning", "its machine is ordered")
+    assert env.condition_tuple() == ("False", "Provisioning", "its instance is being launched")
 
 
 def test_no_schedule_entries_from_other_controllers_are_reported() -> None:
@@ -331,7 +339,7 @@ def test_no_schedule_entries_from_other_controllers_are_reported() -> None:
     assert env.condition_tuple("Schedulable") == (
         "False",
         "Draining",
-        "takes no new jobs because of drain/node-a. `rmctl uncordon node-a` ends that",
+        "is cordoned by drain/node-a. Run `rmctl uncordon node-a` to allow new jobs",
     )
     env.rows.append(NoSchedule(reason="cordoned", by="interruption/node-a", since=NOW))
     env.node = replace(env.node, spec=env.node.spec.model_copy(update={"cordoned": True}))
@@ -387,7 +395,7 @@ def test_self_registered_node_is_never_terminated() -> None:
     env.claims, env.single_use = [], ()
     decision = env.run()
     assert (decision.effects, blocks_of(decision), env.node.status.terminate) == ((), (), None)
-    assert env.condition_tuple("Schedulable") == ("True", "Open", "takes new jobs")
+    assert env.condition_tuple("Schedulable") == ("True", "Open", "is accepting new jobs")
 
 
 @pytest.mark.req("F101", "FA17")

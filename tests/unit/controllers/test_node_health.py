@@ -62,14 +62,14 @@ def test_three_rejections_within_five_seconds_mark_the_node_unhealthy() -> None:
     assert blocks_of(decision) == (Block("node-a", "unhealthy"),)
     assert types(decision) == ["NodeUnhealthy"]
     assert decision.enqueue == (Ref("pool", "local"),)
-    until = "The node takes no new jobs until one runs here, or until 1970-01-12T13:56:46Z"
+    until = "The node accepts no new jobs until a job runs on it, or until 1970-01-12T13:56:46Z"
     assert env.condition_tuple("Unhealthy") == (
         "True",
         "Rejections",
-        f"refused 3 starts within 5s: {NO_CAPACITY_REASON}. {until}",
+        f"rejected 3 starts within 5s: {NO_CAPACITY_REASON}. {until}",
     )
-    assert env.condition_tuple("Schedulable") == ("False", "Unhealthy", "is unhealthy, and takes no new jobs for now")
-    assert env.condition_tuple() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
+    assert env.condition_tuple("Schedulable") == ("False", "Unhealthy", "is unhealthy and is not accepting new jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 0 of 4 vCPU claimed, 0 jobs")
     assert decision.requeue_after is not None
     assert env.at(7).events == ()
 
@@ -101,7 +101,7 @@ def test_node_recovers_when_a_job_starts_running_on_it() -> None:
     env.health = health_report(refused(1, 2, 3), last_run=NOW + 12)
     decision = env.at(13)
     assert (blocks_of(decision), types(decision)) == ((Unblock("node-a", "unhealthy"),), ["NodeHealthy"])
-    assert env.condition_tuple("Unhealthy") == ("False", "Healthy", "takes jobs again")
+    assert env.condition_tuple("Unhealthy") == ("False", "Healthy", "is accepting jobs again")
     env.health = health_report(refused(1, 2, 3))
     assert types(env.at(14)) == []
     assert env.node.status.unhealthy is None
@@ -136,7 +136,7 @@ def test_node_is_a_black_hole_if_its_jobs_fail_immediately_but_run_elsewhere() -
     assert unhealthy is not None
     assert unhealthy[:2] == ("True", "BlackHole")
     jobs = "a/primary/web, b/primary/web, c/primary/web"
-    assert f"3 jobs failed right after their start here, and run on other nodes: {jobs}" in unhealthy[2]
+    assert f"3 jobs failed immediately on this node but are running on other nodes: {jobs}" in unhealthy[2]
     env.health = replace(env.health, last_ready=NOW + 13)
     assert blocks_of(env.at(14)) == (Unblock("node-a", "unhealthy"),)
 
@@ -156,16 +156,16 @@ def test_jobs_that_fail_immediately_everywhere_do_not_mark_the_node_unhealthy() 
 def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> None:  # type: ignore[no-untyped-def]
     store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    answers = [
-        Rejected("no room", "JOB_REJECTED_NO_CAPACITY"),
+    results = [
+        Rejected("no capacity", "JOB_REJECTED_NO_CAPACITY"),
         Rejected("taken", "JOB_REJECTED_PORT_TAKEN"),
         Rejected("wrong", INVALID_SPEC),
         Rejected("no such program", NO_PROGRAM),
         Rejected("not wanted", CANCELLED),
         Applied("i"),
-        Rejected("said nothing"),
+        Rejected("no code"),
     ]
-    for number, answer in enumerate(answers):
+    for number, result in enumerate(results):
 
         def record_start(tx, number=number):
             name = Ref("job", f"b{number}.primary.web", "default")
@@ -175,7 +175,7 @@ def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> N
 
         store.write(record_start)
         (claim,) = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))
-        store.write(lambda tx, claim=claim, answer=answer: effects.record_result(tx, claim, answer))
+        store.write(lambda tx, claim=claim, result=result: effects.record_result(tx, claim, result))
     with store.read() as tx:
         counted = effects.rejected_starts(tx, "node-a", 0)
         assert [record.owner.name for record in counted] == ["b0.primary.web", "b1.primary.web", "b6.primary.web"]
@@ -218,7 +218,7 @@ def test_observe_reads_early_exits_and_blocks_from_the_store(tmp_path) -> None: 
 def test_observe_reads_running_instances_only_for_an_unhealthy_node(tmp_path) -> None:  # type: ignore[no-untyped-def]
     store = Store.open(tmp_path, FakeClock(), WATCHES)
     ref = Ref("node", "node-a")
-    unhealthy = NodeStatus(unhealthy=Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts"))
+    unhealthy = NodeStatus(unhealthy=Unhealthy(since=NOW, reason="Rejections", message="rejected 3 starts"))
     running = replace(an_exit("a", 0), state="running", code=None, started_at=NOW + 3)
     ready = replace(an_exit("b", 0), state="ready", code=None, started_at=NOW + 1, ready_at=NOW + 2)
 

@@ -90,15 +90,15 @@ class Stage:
         )
 
     def ready(self, node: str) -> Stage:
-        return self.report(node, condition("Ready", True, "Running", f"runs on {node}"), phase="running")
+        return self.report(node, condition("Ready", True, "Running", f"is running on {node}"), phase="running")
 
     def fails(self, node: str) -> Stage:
         last = LastExit(at=NOW + self.generation, code=3, ran_seconds=2)
-        waits = condition("Ready", False, "Recovering", "is restarting: exit 3 after 2s")
-        return self.report(node, waits, phase="backoff", consecutive_failures=1, last_exit=last)
+        recovering = condition("Ready", False, "Recovering", "is restarting: exit 3 after 2s")
+        return self.report(node, recovering, phase="backoff", consecutive_failures=1, last_exit=last)
 
     def waits(self, node: str) -> Stage:
-        why = f"waits for a place: is bound to {node}, which has port 9100/tcp in use"
+        why = f"is waiting for a node: is pinned to {node}, which has port 9100/tcp in use"
         blocker = Blocker(reason="NoFit", message="has port 9100/tcp in use")
         return self.report(node, condition("Ready", False, "NoFit", why), phase="pending", blocker=blocker)
 
@@ -126,9 +126,9 @@ def test_each_node_gets_a_job_bound_to_it():
     job = stage.jobs["ship.primary.a"]
     assert (job.spec.node, job.spec.pool, job.spec.node_service, job.spec.restart_on) == ("a", "local", True, "always")
     assert job.labels["rmctl/bundle"] == "ship"
-    assert stage.condition_tuple() == ("False", "Starting", "0 of 1 node; a: starts")
+    assert stage.condition_tuple() == ("False", "Starting", "is running on 0 of 1 node; a: is starting")
     assert stage.ready("a").run().children == ()
-    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node")
+    assert stage.condition_tuple() == ("True", "AllRunning", "is running on 1 node")
     assert (stage.status.desired, stage.status.running, stage.status.updated) == (1, 1, 1)
 
 
@@ -136,45 +136,45 @@ def test_job_is_deleted_with_its_node():
     stage = Stage.of("a", "b")
     del stage.nodes["b"]
     assert stage.run().children == (Delete(Ref("job", "ship.primary.b", "default")),)
-    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node")
+    assert stage.condition_tuple() == ("True", "AllRunning", "is running on 1 node")
 
 
 def test_a_lost_node_does_not_count_and_keeps_its_job():
     stage = Stage.of("a", "b").join("b", "lost")
     assert stage.run().children == ()
-    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node")
+    assert stage.condition_tuple() == ("True", "AllRunning", "is running on 1 node")
 
 
 def test_node_with_a_stopped_job_does_not_count():
     stage = Stage.of("a", "b").report("b", condition("Ready", True, "Dormant", "is stopped"), phase="dormant")
     stage.run()
-    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node, and is stopped on 1")
+    assert stage.condition_tuple() == ("True", "AllRunning", "is running on 1 node and stopped on 1")
 
 
 def test_a_node_without_the_job_is_named_with_the_reason():
     stage = Stage.of("a", "b", "c").waits("b")
     stage.run()
-    assert stage.condition_tuple() == ("False", "Starting", "2 of 3 nodes; b: has port 9100/tcp in use")
+    assert stage.condition_tuple() == ("False", "Starting", "is running on 2 of 3 nodes; b: has port 9100/tcp in use")
     assert [(entry.node, entry.reason) for entry in stage.status.waiting] == [("b", "has port 9100/tcp in use")]
 
 
-@pytest.mark.parametrize("most", [1, 2])
-def test_rollout_updates_max_unavailable_nodes_at_a_time(most):
-    stage = Stage.of("a", "b", "c", "d").change("new", update={"maxUnavailable": most})
+@pytest.mark.parametrize("limit", [1, 2])
+def test_rollout_updates_max_unavailable_nodes_at_a_time(limit):
+    stage = Stage.of("a", "b", "c", "d").change("new", update={"maxUnavailable": limit})
     decision = stage.run()
-    assert decision.events == (Event("RolloutStarted", f"a new version for 4 nodes, {most} at a time"),)
-    updated = ["a", "b", "c", "d"][:most]
+    assert decision.events == (Event("RolloutStarted", f"rolling out a new version to 4 nodes, {limit} at a time"),)
+    updated = ["a", "b", "c", "d"][:limit]
     assert [node for node, last in stage.commands().items() if last == "new"] == updated
     assert stage.run().children == ()
     stage.ready("a").run()
-    assert sum(last == "new" for last in stage.commands().values()) == most + 1
+    assert sum(last == "new" for last in stage.commands().values()) == limit + 1
     for _ in range(4):
         for node in stage.nodes:
             stage.ready(node)
         stage.run()
     assert set(stage.commands().values()) == {"new"}
     assert (stage.condition_tuple(), stage.condition_tuple("Stalled")) == (
-        ("True", "AllRunning", "runs on 4 nodes"),
+        ("True", "AllRunning", "is running on 4 nodes"),
         None,
     )
 
@@ -215,11 +215,11 @@ def test_first_failure_halts_the_rollout_until_the_spec_changes():
     decision = stage.fails("a").run()
     assert decision.events == (Event("RolloutFailed", "a: exit 3 after 2s", "Warning"),)
     remedy = (
-        "Apply a fix, go back with `rmctl undo node-service/ship`, "
+        "Apply a fix, roll back with `rmctl undo node-service/ship`, "
         "or continue anyway with `rmctl promote node-service/ship`"
     )
     assert stage.condition_tuple("Stalled") == ("True", "RolloutFailed", f"a: exit 3 after 2s. {remedy}")
-    assert stage.condition_tuple() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s; 2 nodes left as before")
+    assert stage.condition_tuple() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s; 2 nodes not updated")
     assert stage.ready("a").run().children == ()
     assert stage.commands() == {"a": "bad", "b": "ship", "c": "ship"}
     stage.change().run()
@@ -241,7 +241,7 @@ def test_a_first_version_that_fails_everywhere_is_stalled_until_it_runs():
     assert stage.condition_tuple() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s")
     stage.ready("a").ready("b").run()
     assert (stage.condition_tuple(), stage.condition_tuple("Stalled")) == (
-        ("True", "AllRunning", "runs on 2 nodes"),
+        ("True", "AllRunning", "is running on 2 nodes"),
         None,
     )
 
@@ -256,7 +256,7 @@ def test_a_job_that_keeps_crashing_makes_the_service_crash_loop():
     stage = Stage.of("a", "b")
     crashing = condition("Ready", False, "CrashLooping", "keeps crashing: exit 3")
     stage.report("a", crashing, condition("CrashLooping", True, "RepeatedExit"), phase="backoff").run()
-    assert stage.condition_tuple() == ("False", "CrashLooping", "1 of 2 nodes; a: keeps crashing: exit 3")
+    assert stage.condition_tuple() == ("False", "CrashLooping", "is running on 1 of 2 nodes; a: keeps crashing: exit 3")
     assert stage.condition_tuple("CrashLooping") == ("True", "RepeatedExit", "is crashing on 1 of 2 nodes")
     stage.ready("a").run()
     assert stage.condition_tuple("CrashLooping") is None
@@ -273,7 +273,7 @@ def test_a_service_without_a_command_is_stalled_and_keeps_its_jobs():
     assert stage.run().children == ()
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
-    assert stalled[2].startswith('spec.job.command: required (no template "ship" gives one). Fix the cause')
+    assert stalled[2].startswith('spec.job.command: required (not provided by template "ship"). Fix the cause')
 
 
 def test_deletion_removes_the_jobs_before_the_finalizer():
@@ -303,5 +303,5 @@ def test_canary_pauses_the_rollout():
     stage = Stage.of("a", "b", "c").change("new", update={"canary": 1})
     stage.run()
     assert stage.ready("a").run().children == ()
-    paused = "1 of 3 nodes updated; paused after the canary on a: `rmctl promote node-service/ship` continues"
+    paused = "1 of 3 nodes updated; paused after the canary on a: run `rmctl promote node-service/ship` to continue"
     assert stage.condition_tuple() == ("False", "RollingOut", paused)

@@ -87,15 +87,15 @@ def test_batch_is_limited_and_enqueues_the_next_reservation() -> None:
     assert ([claim.allocation.uid for claim in fewer.claims], fewer.wake[-1].name) == (["r00", "r01"], "r02")
 
 
-@pytest.mark.parametrize("most", [1, 2, 64])
-def test_reservation_behind_unschedulable_ones_is_placed(most: int) -> None:
+@pytest.mark.parametrize("max_batch", [1, 2, 64])
+def test_reservation_behind_unschedulable_ones_is_placed(max_batch: int) -> None:
     backlog = [named_reservation(f"big{at}", devices=[{"class": "gpu", "count": 9}]) for at in range(3)] + [
         named_reservation("small")
     ]
-    result = PoolLease().place(backlog[3], context(a_node("a"), line=backlog, max_batch=most))
+    result = PoolLease().place(backlog[3], context(a_node("a"), line=backlog, max_batch=max_batch))
     assert isinstance(result, Placed)
     assert [claim.allocation.uid for claim in result.claims] == ["small"]
-    unplaced = PoolLease().place(backlog[2], context(a_node("a", count=0), line=backlog, max_batch=most))
+    unplaced = PoolLease().place(backlog[2], context(a_node("a", count=0), line=backlog, max_batch=max_batch))
     assert isinstance(unplaced, Pending)
     assert (unplaced.claims, unplaced.wake) == ((), ()), "unschedulable reservations would enqueue each other forever"
 

@@ -25,9 +25,9 @@ COMMAND = {"rmctl/driver.process": "*"}
 PROCESS_DRIVER_LABELS = {"rmctl/driver.process": ("1", "system")}
 
 
-def request_of(mates: list[SiblingSpec] | None = None, fleet: FleetView | None = None, **spec: Any) -> Request:
+def request_of(siblings: list[SiblingSpec] | None = None, fleet: FleetView | None = None, **spec: Any) -> Request:
     job = a_job(**spec)
-    return request_for(job.ref, job.spec, mates or [], fleet or FleetView())
+    return request_for(job.ref, job.spec, siblings or [], fleet or FleetView())
 
 
 def sibling(name: str, **spec: Any) -> SiblingSpec:
@@ -68,20 +68,20 @@ def test_the_images_of_a_job_are_compared_by_their_short_references() -> None:
 
 def test_first_job_of_a_group_requests_capacity_for_all_members() -> None:
     needs = {"requiredCapacity": 2, "requiredHostPorts": ["1/tcp"], "requiredCapabilities": ["gpu"]}
-    mates = [
+    siblings = [
         sibling("ch.primary.log", requirements=needs, exclusive=True),
         sibling("ch.backup.log"),
         sibling("ch.primary.other"),
     ]
-    request = request_of(mates, coLocateWith=["log"])
+    request = request_of(siblings, coLocateWith=["log"])
     assert (request.amounts, request.room) == (Amounts(1000), Amounts(3000))
     assert (request.group_ports, request.labels) == (("1/tcp",), {"rmctl/cap.gpu": "*", **COMMAND})
     assert (request.together, request.exclusive) == ({"default/ch.primary.log"}, True)
 
 
 def test_later_job_of_a_group_requests_only_its_own_capacity() -> None:
-    mates = [sibling("ch.primary.log", requirements={"requiredCapacity": 2})]
-    request = request_of(mates, a_fleet(ch_primary_log="a"), coLocateWith=["log"])
+    siblings = [sibling("ch.primary.log", requirements={"requiredCapacity": 2})]
+    request = request_of(siblings, a_fleet(ch_primary_log="a"), coLocateWith=["log"])
     assert (request.room, request.group_ports) == (Amounts(1000), ())
 
 
@@ -103,16 +103,16 @@ def test_affinity_rules_apply_within_one_replica() -> None:
     ],
 )
 def test_backup_avoids_every_node_of_the_primary(flags: dict[str, str], forbid: Forbid) -> None:
-    mates = [sibling("ch.primary.web"), sibling("ch.primary.log")]
+    siblings = [sibling("ch.primary.web"), sibling("ch.primary.log")]
     fleet = a_fleet(ch_primary_web="a", ch_primary_log="b")
-    assert request_of(mates, fleet, role="backup", index=1, forbid=flags).forbid == forbid
-    assert request_of(mates, fleet).forbid == Forbid()
+    assert request_of(siblings, fleet, role="backup", index=1, forbid=flags).forbid == forbid
+    assert request_of(siblings, fleet).forbid == Forbid()
 
 
 @pytest.mark.req("F89", "F90", "F93")
-@pytest.mark.parametrize(("given", "rule"), [({}, "soft"), ({"sameAz": "hard"}, "hard"), ({"sameAz": "off"}, "off")])
-def test_the_zone_rule_is_passed_on(given: dict[str, str], rule: str) -> None:
-    assert request_of(**given).same_zone == rule
+@pytest.mark.parametrize(("fields", "rule"), [({}, "soft"), ({"sameAz": "hard"}, "hard"), ({"sameAz": "off"}, "off")])
+def test_the_zone_rule_is_passed_on(fields: dict[str, str], rule: str) -> None:
+    assert request_of(**fields).same_zone == rule
 
 
 @pytest.mark.req("F118", "F120", "F127", "F150", "FA13", "F414")
@@ -143,14 +143,14 @@ def test_request_of_a_failed_job_excludes_its_node_with_a_second_chance() -> Non
     status = JobStatus(
         excluded_node="a", excluded_cause="failed", excluded_reason="recovering from this node", ever_ran=True
     )
-    request = placement_request(a_job(), status, JobView(), FleetView(), {"b": "b has not enough free vcpu"})
-    assert request.excluded == {"a": "recovering from this node", "b": "b has not enough free vcpu"}
+    request = placement_request(a_job(), status, JobView(), FleetView(), {"b": "b does not have enough free vcpu"})
+    assert request.excluded == {"a": "recovering from this node", "b": "b does not have enough free vcpu"}
     assert request.second_chance == {"a"}
 
 
 @pytest.mark.req("FA14")
 def test_request_of_a_rejected_job_excludes_the_node_without_a_second_chance() -> None:
-    status = JobStatus(excluded_node="a", excluded_cause="refused", excluded_reason="refused the start: no room")
+    status = JobStatus(excluded_node="a", excluded_cause="refused", excluded_reason="rejected the start: no capacity")
     assert placement_request(a_job(), status, JobView(), FleetView()).second_chance == frozenset()
 
 
@@ -301,7 +301,7 @@ def test_every_job_requires_its_driver() -> None:
 def test_node_without_a_container_engine_is_rejected_with_a_hint() -> None:
     env = JobStage(a_job(image="registry/encoder:1")).node("node-a")
     env.run()
-    message = "no node runs containers (1 node): install Docker or Podman on one, and enable its socket"
+    message = "no node can run containers (1 node): install Docker or Podman on a node and enable its socket"
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", message)
     env.node("node-b", labels={"rmctl/driver.container": ("27", "system")})
     env.now += 60

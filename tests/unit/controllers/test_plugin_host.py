@@ -31,8 +31,8 @@ from tests.support.definition_host import has_exited
 from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
-PATIENT = PluginLimits(response_seconds=60, load_seconds=60, reload_seconds=60)
-SHORT_TIMEOUT = replace(PATIENT, response_seconds=1)
+LONG_TIMEOUTS = PluginLimits(response_seconds=60, load_seconds=60, reload_seconds=60)
+SHORT_TIMEOUT = replace(LONG_TIMEOUTS, response_seconds=1)
 """A short timeout, for rules that hang."""
 FLEET = a_fleet(a_node("a"), a_node("b"))
 HEAD = """
@@ -40,7 +40,7 @@ import os, re, signal, socket, sys, time
 from pathlib import Path
 from rmctl.plugins import Plugin, Scorer
 """
-TIMED_OUT = "did not answer within 1s, and is not called for 1m"
+TIMED_OUT = "did not respond within 1s and is suspended for 1m"
 
 
 class PluginHarness:
@@ -76,10 +76,10 @@ def under(plugins: tuple[Plugin, ...]) -> PoolPolicy:
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[Callable[..., PluginHarness]]:
+def make_harness(tmp_path: Path) -> Iterator[Callable[..., PluginHarness]]:
     harnesses: list[PluginHarness] = []
 
-    def build(text: str, limits: PluginLimits = PATIENT) -> PluginHarness:
+    def build(text: str, limits: PluginLimits = LONG_TIMEOUTS) -> PluginHarness:
         harnesses.append(PluginHarness(tmp_path, text, limits))
         return harnesses[-1].load()
 
@@ -96,7 +96,7 @@ p = Plugin("p", filters={{"f": rule}})
 """
 
 
-def test_hosted_plugins_give_the_same_results_as_in_process_plugins(house):
+def test_hosted_plugins_give_the_same_results_as_in_process_plugins(make_harness):
     text = """
 def in_order(request, node, able, wanted):
     return able[-wanted:]
@@ -110,7 +110,7 @@ p = Plugin(
     admit=lambda request: "not tonight" if request.bundle == "night" else None,
 )
 """
-    hosted = house(text)
+    hosted = make_harness(text)
     in_process = load(sources([str(hosted.path)]))
     racks = {"rack": "r1"}
     fleet = a_fleet(
@@ -130,9 +130,9 @@ p = Plugin(
     ids=["sleep", "sum", "regex", "loop"],
 )
 @pytest.mark.slow
-def test_hung_rule_rejects_only_its_own_nodes(house, body):
+def test_hung_rule_rejects_only_its_own_nodes(make_harness, body):
     """Earlier rules still give their own results, and so do the others once the child is restarted."""
-    harness = house(
+    harness = make_harness(
         f"""
 def slow(request, node):
     if node.name != "c":
@@ -144,61 +144,64 @@ third = Plugin("third", filters={{"third": lambda r, node: None}}, scorers=(Scor
         SHORT_TIMEOUT,
     )
     child = harness.pid
-    assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
-    assert harness.rejections() == {"a": f"is refused by slow: {TIMED_OUT}", "b": f"is refused by slow: {TIMED_OUT}"}
-    assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
+    assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is rejected by first: is c"
+    assert harness.rejections() == {"a": f"is rejected by slow: {TIMED_OUT}", "b": f"is rejected by slow: {TIMED_OUT}"}
+    assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is rejected by first: is c"
     assert has_exited(child)
     assert harness.pid != child
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "message"),
     [
-        ("os._exit(3)", "ended its process with exit code 3, and is not called for 1m"),
-        ("os.kill(os.getpid(), signal.SIGSEGV)", "ended its process with signal 11, and is not called for 1m"),
+        ("os._exit(3)", "crashed with exit code 3 and is suspended for 1m"),
+        ("os.kill(os.getpid(), signal.SIGSEGV)", "crashed with signal 11 and is suspended for 1m"),
         ("x = bytearray(4 << 30)", "failed: MemoryError"),
         ("return 'x' * 5_000_000", "x" * 299 + "…"),
-        ("return object()", "answered something of type object, neither None nor a reason"),
+        ("return object()", "returned a value of type object, expected None or a reason"),
         ("sys.exit(3)", "failed: SystemExit: 3"),
         ("node.claims.clear()", "failed: AttributeError: 'mappingproxy' object has no attribute 'clear'"),
-        ("while True: len('x')", "did not come to an end"),
+        ("while True: len('x')", "exceeded the step limit"),
     ],
 )
-def test_rule_failure_becomes_the_rejection_reason(house, body, said):
-    assert house(a_filter(body)).rejections() == {"a": f"is refused by f: {said}", "b": f"is refused by f: {said}"}
+def test_rule_failure_becomes_the_rejection_reason(make_harness, body, message):
+    assert make_harness(a_filter(body)).rejections() == {
+        "a": f"is rejected by f: {message}",
+        "b": f"is rejected by f: {message}",
+    }
 
 
-def test_plugins_run_on_a_python_without_memfd_create(house, monkeypatch):
+def test_plugins_run_on_a_python_without_memfd_create(make_harness, monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
-    assert house(a_filter("return 'no'")).rejections()["a"] == "is refused by f: no"
+    assert make_harness(a_filter("return 'no'")).rejections()["a"] == "is rejected by f: no"
 
 
-def test_rule_output_is_logged_and_truncated(house):
+def test_rule_output_is_logged_and_truncated(make_harness):
     with structlog.testing.capture_logs() as logs:
-        harness = house(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
+        harness = make_harness(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
         assert isinstance(harness.plan().answer, Placed)
         child = harness.host._child
         harness.host.close()
         child._output_reader.join()
-    printed = [entry["text"] for entry in logs if entry["event"] == "a plugin printed"]
+    printed = [entry["text"] for entry in logs if entry["event"] == "plugin output"]
     assert printed[:2] == ["looked at a", "y" * 300]
     assert len(printed) == 200
 
 
-def test_hung_rule_is_retried_after_a_cooldown(house, tmp_path):
+def test_hung_rule_is_retried_after_a_cooldown(make_harness, tmp_path):
     flag = tmp_path / "stuck"
     flag.touch()
-    harness = house(a_filter(f"Path({str(flag)!r}).exists() and time.sleep(1e6)"), SHORT_TIMEOUT)
-    assert set(harness.rejections().values()) == {f"is refused by f: {TIMED_OUT}"}
+    harness = make_harness(a_filter(f"Path({str(flag)!r}).exists() and time.sleep(1e6)"), SHORT_TIMEOUT)
+    assert set(harness.rejections().values()) == {f"is rejected by f: {TIMED_OUT}"}
     flag.unlink()
     harness.now += 59
-    assert set(harness.rejections().values()) == {f"is refused by f: {TIMED_OUT}"}
+    assert set(harness.rejections().values()) == {f"is rejected by f: {TIMED_OUT}"}
     harness.now += 1
     assert isinstance(harness.plan().answer, Placed)
 
 
-def test_hung_rule_is_suspended_per_pool_and_globally_after_three_pools(house):
-    harness = house(a_filter("request.pool == 'good' or time.sleep(1e6)"), SHORT_TIMEOUT)
+def test_hung_rule_is_suspended_per_pool_and_globally_after_three_pools(make_harness):
+    harness = make_harness(a_filter("request.pool == 'good' or time.sleep(1e6)"), SHORT_TIMEOUT)
     pools = {pool: a_fleet(a_node(f"{pool}-1", pool=pool)) for pool in ("one", "two", "three", "good")}
 
     def placed(pool: str) -> bool:
@@ -207,73 +210,73 @@ def test_hung_rule_is_suspended_per_pool_and_globally_after_three_pools(house):
     assert [placed(pool) for pool in ("one", "good", "two", "good", "three", "good")] == [False, True] * 2 + [False] * 2
 
 
-def test_rules_that_together_exceed_the_plan_timeout_are_suspended(house):
-    harness = house(a_filter("return None"), replace(PATIENT, plan_seconds=5))
+def test_rules_that_together_exceed_the_plan_timeout_are_suspended(make_harness):
+    harness = make_harness(a_filter("return None"), replace(LONG_TIMEOUTS, plan_seconds=5))
     ticks = iter(range(1000))
     harness.host._monotonic = lambda: next(ticks) * 2.0
-    message = "is refused by f: and the other plugins took more than 5s for one job, and is not called for 1m"
+    message = "is rejected by f: and the other plugins took more than 5s for one job and is suspended for 1m"
     assert harness.plan(a_fleet(*map(a_node, "abcd"))).rejections[-1].text == message
 
 
-def test_hung_scorer_is_named(house):
-    harness = house(
+def test_hung_scorer_is_named(make_harness):
+    harness = make_harness(
         'p = Plugin("p", scorers=(Scorer("s", lambda r, node: node.name == "a" and time.sleep(9e9)),))', SHORT_TIMEOUT
     )
-    assert harness.rejections() == {"a": f"is refused by s: {TIMED_OUT}", "b": f"is refused by s: {TIMED_OUT}"}
+    assert harness.rejections() == {"a": f"is rejected by s: {TIMED_OUT}", "b": f"is rejected by s: {TIMED_OUT}"}
 
 
-def test_hung_picker_is_named(house):
-    harness = house('p = Plugin("p", pickers={"gpu": lambda *_: time.sleep(1e6)})', SHORT_TIMEOUT)
+def test_hung_picker_is_named(make_harness):
+    harness = make_harness('p = Plugin("p", pickers={"gpu": lambda *_: time.sleep(1e6)})', SHORT_TIMEOUT)
     fleet = a_fleet(a_gpu_node("a", 4), a_gpu_node("b", 2))
     result = harness.plan(fleet, devices=(gpus(2),))
-    assert [rejection.text for rejection in result.rejections] == [f"is refused by the picker for gpu: {TIMED_OUT}"]
+    assert [rejection.text for rejection in result.rejections] == [f"is rejected by the picker for gpu: {TIMED_OUT}"]
     assert result.answer.node == "b"  # exactly two GPUs, so the picker is not called
 
 
-def test_invalid_picker_result_rejects_the_node(house):
-    harness = house('p = Plugin("p", pickers={"gpu": lambda *_: [["gpu-00"]]})')
+def test_invalid_picker_result_rejects_the_node(make_harness):
+    harness = make_harness('p = Plugin("p", pickers={"gpu": lambda *_: [["gpu-00"]]})')
     result = harness.plan(a_fleet(a_gpu_node("a", 4)), devices=(gpus(2),))
     assert [rejection.text for rejection in result.rejections] == [
-        "is refused by the picker for gpu: returned no valid set"
+        "is rejected by the picker for gpu: returned an invalid selection"
     ]
 
 
-def test_hung_admission_check_is_reported(house):
-    harness = house(
+def test_hung_admission_check_is_reported(make_harness):
+    harness = make_harness(
         'p = Plugin("p", admit=lambda request: request.bundle == "ch" and time.sleep(1e6) or None)', SHORT_TIMEOUT
     )
     assert harness.plan().answer.reason == f"p: {TIMED_OUT}"
     assert harness.plan(bundle="other").answer.reason == f"p: {TIMED_OUT}"
 
 
-def test_changed_plugin_file_is_not_loaded_by_a_new_child(house):
-    harness = house(a_filter("os._exit(1)"))
+def test_changed_plugin_file_is_not_loaded_by_a_new_child(make_harness):
+    harness = make_harness(a_filter("os._exit(1)"))
     harness.rejections()
     harness.path.write_text(HEAD + 'p = Plugin("p", filters={"g": lambda request, node: None})')
     harness.now += 60
-    message = "is refused by f: has changed; restart the server to load it, and is not called for 1m"
+    message = "is rejected by f: has changed; restart the server to load it and is suspended for 1m"
     assert harness.rejections() == {"a": message, "b": message}
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("sum(range(10**12))", "not loaded within 1s"),
-        ("os._exit(3)", "ended its process with exit code 3 while it was loaded"),
+        ("sum(range(10**12))", "did not load within 1s"),
+        ("os._exit(3)", "crashed with exit code 3 while loading"),
         ("x = bytearray(4 << 30)", "MemoryError"),
         ("raise SystemExit(3)", "SystemExit: 3"),
     ],
 )
-def test_a_file_that_cannot_be_loaded_is_named(tmp_path, text, said):
-    broken = PluginHarness(tmp_path, text, replace(PATIENT, load_seconds=1 if "sum" in text else 60))
+def test_a_file_that_cannot_be_loaded_is_named(tmp_path, text, message):
+    broken = PluginHarness(tmp_path, text, replace(LONG_TIMEOUTS, load_seconds=1 if "sum" in text else 60))
     with pytest.raises(Invalid) as refused:
         broken.load()
-    assert str(refused.value) == f'settings.placement.plugins[0]: "{broken.path}": {said}'
+    assert str(refused.value) == f'settings.placement.plugins[0]: "{broken.path}": {message}'
     broken.host.close()
 
 
-def test_failure_to_spawn_the_child_is_reported(house):
-    harness = house(a_filter("os._exit(1)"))
+def test_failure_to_spawn_the_child_is_reported(make_harness):
+    harness = make_harness(a_filter("os._exit(1)"))
     harness.rejections()
     harness.now += 60
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -284,8 +287,8 @@ def test_failure_to_spawn_the_child_is_reported(house):
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert rejections == {
-        "a": "is refused by f: has no process: Too many open files",
-        "b": "is refused by f: has no process: Too many open files",
+        "a": "is rejected by f: could not be started: Too many open files",
+        "b": "is rejected by f: could not be started: Too many open files",
     }
 
 
@@ -302,20 +305,21 @@ def kind(descriptor):
 """
 
 
-def test_child_inherits_no_server_file_descriptors(house):
+def test_child_inherits_no_server_file_descriptors(make_harness):
     with socket.create_server(("127.0.0.1", 0)) as listening:
         os.set_inheritable(listening.fileno(), True)
-        rejections = house(
+        rejections = make_harness(
             a_filter("return ' '.join(sorted(map(kind, os.listdir('/proc/self/fd'))))") + KIND
         ).rejections()
-    assert rejections["a"] == "is refused by f:  /dev/null /memfd pipe pipe pipe socket"
+    assert rejections["a"] == "is rejected by f:  /dev/null /memfd pipe pipe pipe socket"
 
 
-def test_closing_the_host_interrupts_a_running_rule(house, tmp_path):
+def test_closing_the_host_interrupts_a_running_rule(make_harness, tmp_path):
     fifo = tmp_path / "door"
     os.mkfifo(fifo)
-    harness = house(
-        a_filter(f"Path({str(fifo)!r}).write_text('in'); sum(range(10**12))"), replace(PATIENT, response_seconds=1e6)
+    harness = make_harness(
+        a_filter(f"Path({str(fifo)!r}).write_text('in'); sum(range(10**12))"),
+        replace(LONG_TIMEOUTS, response_seconds=1e6),
     )
     child, raised = harness.pid, []
 
@@ -344,7 +348,7 @@ def test_child_exits_when_the_server_is_killed(tmp_path):
     path.write_text(HEAD + a_filter(f"Path({str(fifo)!r}).write_text(str(os.getpid())); sum(range(10**12))"))
     server = f"""
 from tests.unit.controllers.test_plugin_host import *
-host = PluginHost([{str(path)!r}], lambda: 0.0, replace(PATIENT, answer_seconds=1e6))
+host = PluginHost([{str(path)!r}], lambda: 0.0, replace(LONG_TIMEOUTS, response_seconds=1e6))
 plan(a_request(), FLEET, under(host.load()))
 """
     with subprocess.Popen([sys.executable, "-c", server]) as popen:
@@ -356,7 +360,7 @@ plan(a_request(), FLEET, under(host.load()))
 
 
 @pytest.mark.parametrize(
-    ("read", "said"),
+    ("read", "response"),
     [
         (parse_node_response, {}),
         (parse_node_response, {"refused": 5, "why": "x"}),
@@ -371,9 +375,9 @@ plan(a_request(), FLEET, under(host.load()))
         (parse_admission, {}),
     ],
 )
-def test_malformed_response_is_rejected(read, said):
+def test_malformed_response_is_rejected(read, response):
     with pytest.raises(MalformedMessage):
-        read(said)
+        read(response)
 
 
 def test_host_also_truncates_the_reason():

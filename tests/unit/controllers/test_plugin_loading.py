@@ -46,41 +46,46 @@ def test_plugins_defined_in_a_file_are_loaded(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         (None, "is not a Python file"),
-        ("x = 1", "defines no Plugin"),
+        ("x = 1", "does not define a Plugin"),
         ("raise RuntimeError('no')", "RuntimeError: no"),
         ("raise SystemExit(3)", "SystemExit: 3"),
         ("raise KeyboardInterrupt", "KeyboardInterrupt"),
         ("raise ValueError('two\\nlines')", r"ValueError: two\nlines"),
         ("def x(:", "SyntaxError"),
-        (RACKS.replace("rack-a", "packing"), 'a scorer cannot be called "packing"'),
-        (RACKS.replace("rack-a", "racks"), '"racks" is the id of two plugins or scorers'),
-        (RACKS.replace('"racks"', "5"), "the id of a plugin must be a string on one line, not 5"),
-        (RACKS.replace('"rack-a"', "None"), 'the scorers of plugin "racks" must be Scorers with an id and a function'),
-        (RACKS.replace("scorers=(", "filters=("), 'the filters of plugin "racks" must be functions by name'),
-        (RACKS.replace('"racks"', '"racks", pickers={"gpu": 1}'), 'the pickers of plugin "racks" must be functions'),
-        (RACKS.replace('"racks"', '"racks", admit=1'), 'admit of plugin "racks" must be a function'),
+        (RACKS.replace("rack-a", "packing"), 'scorer id "packing" conflicts with a built-in criterion'),
+        (RACKS.replace("rack-a", "racks"), 'duplicate plugin or scorer id "racks"'),
+        (RACKS.replace('"racks"', "5"), "a plugin id must be a single-line string, not 5"),
+        (RACKS.replace('"rack-a"', "None"), 'plugin "racks": scorers must be Scorer objects with an id and a function'),
+        (RACKS.replace("scorers=(", "filters=("), 'plugin "racks": filters must map names to functions'),
+        (
+            RACKS.replace('"racks"', '"racks", pickers={"gpu": 1}'),
+            'plugin "racks": pickers must map names to functions',
+        ),
+        (RACKS.replace('"racks"', '"racks", admit=1'), 'plugin "racks": admit must be a function'),
     ],
 )
-def test_a_file_that_cannot_be_used_is_named(tmp_path: Path, text: str | None, said: str) -> None:
+def test_a_file_that_cannot_be_used_is_named(tmp_path: Path, text: str | None, expected: str) -> None:
     message = refusal(str(tmp_path / "none.py") if text is None else a_file(tmp_path, text))
     assert message.startswith("settings.placement.plugins")
-    assert said in message
+    assert expected in message
 
 
 @pytest.mark.parametrize(
-    ("target", "said"),
+    ("target", "expected"),
     [
         ("racks_of_ours:none", "AttributeError: module 'racks_of_ours' has no attribute 'none'"),
         ("nowhere:racks", "ModuleNotFoundError: No module named 'nowhere'"),
     ],
 )
-def test_broken_entry_point_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, said: str) -> None:
+def test_broken_entry_point_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, expected: str
+) -> None:
     an_entry_point(tmp_path, target)
     monkeypatch.syspath_prepend(str(tmp_path))
-    assert refusal() == f"settings.placement.plugins: entry point ours: {said}"
+    assert refusal() == f"settings.placement.plugins: entry point ours: {expected}"
     sys.modules.pop("racks_of_ours", None)
 
 
@@ -92,7 +97,7 @@ def test_entry_point_that_is_not_a_plugin_is_named(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("weight", "said"),
+    ("weight", "expected"),
     [
         ("float('nan')", "nan"),
         ("float('inf')", "inf"),
@@ -105,8 +110,8 @@ def test_entry_point_that_is_not_a_plugin_is_named(tmp_path: Path, monkeypatch: 
         ("True", "True"),
     ],
 )
-def test_invalid_scorer_weight_is_rejected_with_the_plugin_name(tmp_path: Path, weight: str, said: str) -> None:
+def test_invalid_scorer_weight_is_rejected_with_the_plugin_name(tmp_path: Path, weight: str, expected: str) -> None:
     assert refusal(a_file(tmp_path, RACKS.replace("0.5", weight))) == (
-        'settings.placement.plugins: plugin "racks": the weight of its scorer "rack-a" must be a number from 0.001 to'
-        f" 1000000, not {said}"
+        'settings.placement.plugins: plugin "racks": the weight of scorer "rack-a" must be a number from 0.001 to'
+        f" 1000000, not {expected}"
     )

@@ -58,8 +58,8 @@ def test_gauges_report_allocatable_and_claimed_capacity() -> None:
     assert (status.node_count, status.total_capacity, status.claimed_capacity) == (2, 4, 2)
     assert (status.used_capacity_fraction, status.waiting_jobs) == (0.5, 1)
     assert [(t.name, t.nodes, t.free_capacity) for t in status.tiers] == [("local", 2, 4)]
-    assert condition_of(pool) == ("True", "HasCapacity", "2 nodes, 2 of 4 vcpu claimed, 1 job waits")
-    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", "1 job waits")
+    assert condition_of(pool) == ("True", "HasCapacity", "2 nodes, 2 of 4 vCPU claimed, 1 job waiting")
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", "1 job waiting")
 
 
 @pytest.mark.req("F30", "FA43")
@@ -74,9 +74,9 @@ def test_node_without_a_tier_counts_toward_the_fixed_tier() -> None:
 
 def test_capacity_shortage_clears_when_no_jobs_are_waiting() -> None:
     pool, _ = decide(nodes=[a_node("a")], waiting_jobs=2)
-    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", "2 jobs wait")
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", "2 jobs waiting")
     pool, _ = decide(pool, nodes=[a_node("a")])
-    assert condition_of(pool, "CapacityShort") == ("False", "HasCapacity", "no job waits")
+    assert condition_of(pool, "CapacityShort") == ("False", "HasCapacity", "no jobs are waiting")
     fresh, _ = decide(nodes=[a_node("a")])
     assert condition_of(fresh, "CapacityShort") is None
 
@@ -87,15 +87,15 @@ def test_empty_pool_suggests_the_join_command() -> None:
     assert condition_of(pool) == (
         "False",
         "NoNodes",
-        "has no nodes: `rmctl node join NAME --pool local` prints the command that adds one",
+        "has no nodes. Run `rmctl node join NAME --pool local` to get a join command",
     )
 
 
 def test_tier_with_an_unconfigured_provider_is_reported() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), waiting_jobs=1)
-    later = "; tier spot has no machines: the settings of the server have no [aws]"
-    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", f"1 job waits{later}")
+    later = "; tier spot cannot launch instances: the server settings have no [aws] section"
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", f"1 job waiting{later}")
     ready = condition_of(pool)
     assert ready is not None
     assert ready[2].endswith(later)
@@ -130,37 +130,39 @@ def test_zones_with_the_same_launch_error_are_reported_together() -> None:
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     refused = [LaunchBackoff("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
     updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
-    message = "1 job waits; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
+    message = "1 job waiting; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
     assert condition_of(updated, "CapacityShort") == ("True", "NoFit", message)
 
 
-RECOVERED = ("False", "Recovered", "no provider is refusing or delaying this pool's calls")
+RECOVERED = ("False", "Recovered", "no provider is rejecting or delaying this pool's calls")
 
 
 def backoffs(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[LaunchBackoff]:
-    return [LaunchBackoff("local", "spot", instance_type, zone, NOW + 60, "its answer", code) for zone in zones]
+    return [LaunchBackoff("local", "spot", instance_type, zone, NOW + 60, "provider message", code) for zone in zones]
 
 
 @pytest.mark.parametrize(
-    ("refused", "reason", "words"),
+    ("refused", "reason", "message"),
     [
-        (backoffs("CREDENTIALS", "a"), "BadCredentials", "aws is refusing the server's credentials: its answer"),
-        (backoffs("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has insufficient capacity: tier spot: its answer"),
+        (backoffs("CREDENTIALS", "a"), "BadCredentials", "aws is rejecting the server's credentials: provider message"),
+        (backoffs("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has insufficient capacity: tier spot: provider message"),
         (backoffs("QUOTA", "a") + backoffs("NO_CAPACITY", "b"), "OutOfStock", None),
         (backoffs("NO_CAPACITY", "a"), None, None),  # the other zone may have capacity
         (backoffs("INVALID", "a", "b"), None, None),  # the pool's spec is at fault
     ],
 )
-def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_rejected(refused, reason, words) -> None:
+def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_rejected(
+    refused, reason, message
+) -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     updated, decision = decide(pool, clouds=frozenset({"aws"}), sold_out=refused)
     state, ready = condition_of(updated, "ProviderDegraded"), condition_of(updated)
     assert (state and state[:2]) == (reason and ("True", reason))
     assert ready is not None
-    if words:
-        assert state == ("True", reason, words)
-        assert ready[2].endswith(f"; {words}")
+    if message:
+        assert state == ("True", reason, message)
+        assert ready[2].endswith(f"; {message}")
     assert decision.requeue_after == 60
     after, _ = decide(updated, clouds=frozenset({"aws"}), now=NOW + 3600)
     assert condition_of(after, "ProviderDegraded") == (RECOVERED if reason else None)
@@ -169,9 +171,9 @@ def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_re
 def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes() -> None:
     """The backoff expires after five minutes, but that does not prove that the credentials are valid."""
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
-    refused = LaunchBackoff("local", "spot", "m5.xlarge", "a", NOW + 300, "its answer", "CREDENTIALS")
+    refused = LaunchBackoff("local", "spot", "m5.xlarge", "a", NOW + 300, "provider message", "CREDENTIALS")
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), sold_out=[refused])
-    degraded = ("True", "BadCredentials", "aws is refusing the server's credentials: its answer")
+    degraded = ("True", "BadCredentials", "aws is rejecting the server's credentials: provider message")
     pool, decision = decide(pool, now=NOW + 300)
     assert (condition_of(pool, "ProviderDegraded"), decision.requeue_after) == (degraded, 3300)
 
@@ -204,11 +206,15 @@ def test_brake_condition_is_set_and_cleared() -> None:
     healthy = [a_node(str(n)) for n in range(7)]
     pool, decision = decide(nodes=[*silent, *healthy])
     message = (
-        "3 of 10 nodes of pool local are silent: none counts as lost until fewer are. Check what these nodes share"
+        "3 of 10 nodes in pool local are silent: none will be declared lost until some recover. Look for a common cause"
     )
     assert (condition_of(pool, "RemediationHeld"), decision.requeue_after) == (("True", "MassLoss", message), 60)
     pool, decision = decide(pool, nodes=[*silent[:2], *healthy])
-    assert condition_of(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
+    assert condition_of(pool, "RemediationHeld") == (
+        "False",
+        "NodesBack",
+        "replacement of lost and unhealthy nodes has resumed",
+    )
     assert decision.requeue_after is None
 
 
@@ -219,11 +225,15 @@ def test_many_unhealthy_nodes_raise_an_alarm() -> None:
     healthy = [a_node(str(number)) for number in range(4)]
     pool, _ = decide(nodes=[*out, *healthy])
     message = (
-        "6 of 10 nodes of pool local are unhealthy: none is replaced until fewer are. Check what these nodes share"
+        "6 of 10 nodes in pool local are unhealthy: none will be replaced until some recover. Look for a common cause"
     )
     assert condition_of(pool, "RemediationHeld") == ("True", "MassLoss", message)
     pool, _ = decide(pool, nodes=[*out[:2], *healthy, *healthy])
-    assert condition_of(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
+    assert condition_of(pool, "RemediationHeld") == (
+        "False",
+        "NodesBack",
+        "replacement of lost and unhealthy nodes has resumed",
+    )
 
 
 def test_nodes_lost_long_ago_or_declared_lost_do_not_engage_the_brake() -> None:
@@ -243,8 +253,8 @@ def test_decide_is_idempotent() -> None:
 
 
 def test_unknown_ranking_criterion_is_reported() -> None:
-    pool, _ = decide(nodes=[a_node("a")], strangers=("heat",))
-    message = '1 node, 0 of 4 vcpu claimed; its ranking names "heat", which no plugin provides, so that it is ignored'
+    pool, _ = decide(nodes=[a_node("a")], unknown_criteria=("heat",))
+    message = '1 node, 0 of 4 vCPU claimed; its ranking names "heat", which is ignored because no plugin provides it'
     assert condition_of(pool) == ("True", "HasCapacity", message)
 
 
@@ -252,7 +262,7 @@ def test_tier_without_an_image_reports_why_it_cannot_launch() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "machine": None}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     pool, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}))
-    message = "1 job waits; tier spot launches nothing: machine.image is not set"
+    message = "1 job waiting; tier spot cannot launch instances: machine.image is not set"
     assert condition_of(pool, "CapacityShort") == ("True", "NoFit", message)
 
 
@@ -262,8 +272,8 @@ def test_a_pool_whose_only_tier_has_no_instance_types_names_the_obstacle() -> No
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     pool, _ = decide(pool, clouds=frozenset({"aws"}), catalogs=catalogs)
     message = (
-        "has no nodes, and cannot launch instances; tier spot launches nothing: it has no instance types: "
-        '"m6i" matches no instance type of aws in eu-1; for a whole family, write "m6i.*"'
+        "has no nodes and cannot launch instances; tier spot cannot launch instances: it has no instance types: "
+        '"m6i" matches no aws instance type in eu-1; for a whole family, write "m6i.*"'
     )
     assert condition_of(pool) == ("True", "HasCapacity", message)
 
@@ -282,5 +292,5 @@ def test_an_outage_is_over_once_a_later_launch_has_succeeded(launched_at: float,
     avoided = LaunchBackoff("local", "spot", "", "", NOW + 150, "down", "UNREACHABLE")
     pool = Pool(Ref("pool", "local"), "p", 1, 1, PoolSpec.model_validate(a_pool(tiers=[CLOUD])), PoolStatus())
     pool, _ = decide(pool, nodes=nodes, sold_out=[avoided], clouds=frozenset({"aws"}))
-    message = "1 node, 0 of 4 vcpu claimed, 1 abandoned launch" + "; aws is not responding: down" * degraded
+    message = "1 node, 0 of 4 vCPU claimed, 1 abandoned launch" + "; aws is not responding: down" * degraded
     assert condition_of(pool) == ("True", "HasCapacity", message)

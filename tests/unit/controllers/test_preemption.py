@@ -55,16 +55,20 @@ def test_capacity_is_handed_over_once_the_last_job_has_stopped(make: Make, place
     world.run_due()
     assert world.stopping_jobs() == ["one", "two"]
     stopping = "2 jobs of reservation spot must stop"
-    assert world.condition_tuple("urgent") == ("False", "Preempting", f"takes its place on a soon: {stopping} first")
+    assert world.condition_tuple("urgent") == ("False", "Preempting", f"is taking over capacity on a: {stopping} first")
     assert world.condition_tuple("urgent", "Booked") == ("False", "Preempting", f"{stopping} on a first")
-    message = f"is preempted by reservation urgent and waits for a place: {FULL}"
+    message = f"was preempted by reservation urgent and is waiting for capacity: {FULL}"
     assert world.condition_tuple("spot") == ("False", "NoFit", message)
-    assert world.condition_tuple("spot", "Preempted") == ("True", "StrongerReservation", "by reservation urgent")
-    assert "Preempted by reservation urgent" in world.events("spot")
-    assert "PlacementDecision booked on a; preempts reservation spot" in world.events("urgent")
+    assert world.condition_tuple("spot", "Preempted") == (
+        "True",
+        "StrongerReservation",
+        "preempted by reservation urgent",
+    )
+    assert "Preempted preempted by reservation urgent" in world.events("spot")
+    assert "PlacementDecision booked on a; preempting reservation spot" in world.events("urgent")
     world.stop("one")
     assert world.condition_tuple("urgent") == (
-        "False", "Preempting", "takes its place on a soon: 1 job of reservation spot must stop first",
+        "False", "Preempting", "is taking over capacity on a: 1 job of reservation spot must stop first",
     )  # fmt: skip
     world.stop("two")
     assert world.condition_tuple("urgent") == ("True", "Active", "is active on a")
@@ -78,7 +82,7 @@ def test_non_preemptible_reservation_is_never_preempted(make: Make) -> None:
     world.reserve("urgent", 2, preempts=True)
     world.settle()
     assert (world.places("firm"), world.condition_tuple("firm", "Preempted")) == (["a-0", "a-1"], None)
-    assert world.condition_tuple("urgent") == ("False", "NoFit", f"waits for a place: {FULL}")
+    assert world.condition_tuple("urgent") == ("False", "NoFit", f"is waiting for capacity: {FULL}")
 
 
 def test_victim_that_becomes_non_preemptible_keeps_its_booking(make: Make) -> None:
@@ -104,7 +108,7 @@ def test_victim_keeps_its_booking_if_the_preemptor_is_deleted_first(make: Make) 
     world = crowded(make)
     world.reserve("urgent", 2, preempts=True)
     agree(world)
-    message = "is active on a until it makes room for reservation urgent"
+    message = "is active on a until it yields to reservation urgent"
     assert world.condition_tuple("spot") == ("True", "Active", message)
     world.delete("urgent")
     world.run_due()
@@ -143,7 +147,7 @@ def test_victim_moves_immediately_if_another_node_fits(make: Make) -> None:
     world.reserve("urgent", 2, preempts=True)
     world.run_due()
     assert (world.places("spot"), world.condition_tuple("spot")) == (["b-0"], ("True", "Active", "is active on b"))
-    assert world.events("spot")[-2:] == ["Preempted by reservation urgent", "PlacementDecision booked on b"]
+    assert world.events("spot")[-2:] == ["Preempted preempted by reservation urgent", "PlacementDecision booked on b"]
     assert (world.stopping_jobs(), world.condition_tuple("urgent")[1]) == (["one"], "Preempting")
 
 
@@ -220,7 +224,7 @@ def test_victim_keeps_its_booking_until_a_future_preemptor_starts(make: Make) ->
     world.settle()
     assert world.condition_tuple("tonight")[1] == "NotYet"
     assert (world.places("spot"), world.stopping_jobs()) == (["a-0", "a-1"], [])
-    then = f"then makes room for reservation tonight; has no other place yet: {FULL}"
+    then = f"then yields to reservation tonight; no other capacity is available yet: {FULL}"
     assert world.condition_tuple("spot") == ("True", "Active", f"is active on a until {start}, {then}")
     assert sorted(claim.ends_at for claim in world.claims()) == [*[START + 3600] * 3, START + 4200]
     world.settle(3600)
@@ -264,7 +268,7 @@ def test_commit_rejects_a_preemption_that_the_victim_has_not_acknowledged(make: 
     world.settle()
     world.reserve("urgent", 2, preempts=True)
     take = Decision(claims=(Preempt(world.ref("spot")),))
-    with pytest.raises(InsufficientCapacity, match="reservation/spot keeps its place"):
+    with pytest.raises(InsufficientCapacity, match="reservation/spot has not agreed to be preempted"):
         world.store.write(lambda tx: commit_decision(tx, resources.get(tx, world.ref("urgent")), take))
     assert world.places("spot") == ["a-0", "a-1"]
 

@@ -141,13 +141,17 @@ def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store)
 
 
 @pytest.mark.parametrize(
-    ("limits", "bought", "obstacle"),
+    ("limits", "expected_count", "obstacle"),
     [
         ({}, 12, ""),
-        ({"spendPerHour": 0.2}, 2, "m5.large costs 0.1 per hour, and the pool spends 0.2 of at most 0.2"),
+        (
+            {"spendPerHour": 0.2},
+            2,
+            "m5.large costs 0.1 per hour, and the pool is already spending 0.2 of its 0.2 limit",
+        ),
     ],
 )
-def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limits, bought, obstacle) -> None:
+def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limits, expected_count, obstacle) -> None:
     shape = {"instanceType": "m5.large", "region": "eu-central-1"}
     document = {"pool": POOL.name, "targetCount": 12, "shape": shape}
 
@@ -164,7 +168,7 @@ def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limit
     with store.read() as tx:
         message = plan_spares(tx, spares, fleet, planned)
     assert message.startswith(obstacle)
-    assert (len(planned.machines()), planned.spend()[0]["planned"]) == (bought, round(bought * 0.1, 4))
+    assert (len(planned.machines()), planned.spend()[0]["planned"]) == (expected_count, round(expected_count * 0.1, 4))
     assert planned.machines()[0] == {
         "name": "new machine 1",
         "pool": "local",
@@ -228,7 +232,7 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
         tuple(times),
         f"runs at {format_local_times(times, 'UTC')}; would fit on a now",
     )
-    assert "has no place now: no node fits" in placements[1].sentence
+    assert "would not fit now: no node fits" in placements[1].sentence
 
 
 def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store) -> None:
@@ -245,7 +249,7 @@ def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store)
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
         (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
-    warning = "would get a new machine now; that may take 10m, but startWithinSeconds is 60"
+    warning = "would need a new instance now; launching may take 10m, but startWithinSeconds is 60"
     assert (placement.answer, placement.sentence.partition("; ")[2]) == ("scheduled", warning)
 
 

@@ -30,25 +30,27 @@ def a_notice(outcome: Any = None, **spec: Any) -> Interruption:
 
 
 @pytest.mark.parametrize(
-    ("notice", "said"),
+    ("notice", "expected"),
     [
         (
             a_notice(deadline=rfc3339(0)),
-            ("True", "SpotInterruption", f"is to be taken away by its provider at {rfc3339(0)}"),
+            ("True", "SpotInterruption", f"will be reclaimed by its provider at {rfc3339(0)}"),
         ),
-        (a_notice(kind="rebalance"), ("True", "Rebalance", "may be taken away by its provider soon")),
+        (a_notice(kind="rebalance"), ("True", "Rebalance", "may be reclaimed by its provider soon")),
     ],
 )
-def test_node_reports_a_pending_reclaim_and_a_lapsed_notice(notice: Interruption, said: tuple[str, str, str]) -> None:
+def test_node_reports_a_pending_reclaim_and_a_lapsed_notice(
+    notice: Interruption, expected: tuple[str, str, str]
+) -> None:
     env = NodeStage()
     env.run()
     assert env.condition_tuple("Interrupted") is None
     env.interruption = notice
     env.run()
-    assert env.condition_tuple("Interrupted") == said
+    assert env.condition_tuple("Interrupted") == expected
     env.interruption = a_notice("lapsed")
     env.run()
-    over = ("False", "Lapsed", "was not taken away by its provider")
+    over = ("False", "Lapsed", "was not reclaimed by its provider")
     assert env.condition_tuple("Interrupted") == over
     env.interruption = None
     env.run()
@@ -97,7 +99,7 @@ def test_a_pool_counts_the_reclaims_of_the_last_hour() -> None:
     assert (run(NOW, a_lost_node("other", NOW)), churn()) == (None, None)
     assert run(NOW, a_lost_node("a", NOW, labels=INTERRUPTED_LABELS)) == 3600
     assert run(NOW + 60, a_lost_node("b", NOW + 60, labels=INTERRUPTED_LABELS)) == 3540
-    assert churn() == ("True", "2 instances reclaimed by the provider within an hour: a, b")
+    assert churn() == ("True", "2 instances reclaimed by the provider in the last hour: a, b")
     assert run(NOW + 3600) == 60
     assert run(NOW + 3660) is None
     assert churn() == ("False", "no instance was reclaimed by the provider within the last hour")

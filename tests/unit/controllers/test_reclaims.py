@@ -41,7 +41,7 @@ def test_twenty_reclaims_in_an_hour_affect_neither_the_restart_limit_nor_the_bac
 def test_last_exit_reports_the_reclaim():
     status = reclaim(stage().up())
     assert status.last_exit is not None
-    assert status.last_exit.reason == "lost with node-a, whose machine was taken away"
+    assert status.last_exit.reason == "lost with node-a, whose machine was reclaimed"
 
 
 @pytest.mark.req("F289")

@@ -76,7 +76,7 @@ def test_a_second_recommendation_is_churn_and_spills_to_the_next_tier(cloud: Clo
     assert cloud.state() == (None, [])
     cloud.clock.time += 60
     cloud.recommend_leaving("m2")
-    assert cloud.state() == ("2 rebalance recommendations within an hour: m1, m2", avoided)
+    assert cloud.state() == ("2 rebalance recommendations in the last hour: m1, m2", avoided)
     cloud.clock.time += 3540
     cloud.reconcile(POOL, PoolController())
     assert cloud.state() == (None, [])

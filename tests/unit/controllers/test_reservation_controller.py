@@ -80,7 +80,7 @@ class Stage:
         self.reservation = replace(self.reservation, status=status, finalizers=finalizers)
         return decision
 
-    def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, type_: str = "Ready") -> tuple[str, str, str] | None:
         condition = conditions.find(self.reservation.status.conditions, type_)
         return None if condition is None else (condition.status, condition.reason, condition.message)
 
@@ -99,8 +99,8 @@ def stage(*nodes, **spec: Any) -> Stage:
 def test_reservation_without_a_start_is_active_immediately() -> None:
     env = stage(durationSeconds=3600)
     decision = env.run()
-    assert env.said() == ("True", "Active", f"is active on a until {rfc3339(NOW + 3600)}")
-    assert env.said("Booked") == ("True", "Guaranteed", "a")
+    assert env.condition_tuple() == ("True", "Active", f"is active on a until {rfc3339(NOW + 3600)}")
+    assert env.condition_tuple("Booked") == ("True", "Guaranteed", "a")
     (held,) = env.status.allocations
     assert (held.node, len(held.devices), env.status.phase) == ("a", 8, "active")
     assert (decision.requeue_after, env.reservation.finalizers) == (3600, ("rmctl/bookings",))
@@ -111,7 +111,7 @@ def test_future_reservation_is_booked_now_and_activates_at_its_start() -> None:
     env = stage(start=rfc3339(NOW + 100), durationSeconds=50)
     env.run()
     message = f"is booked on a from {rfc3339(NOW + 100)} until {rfc3339(NOW + 150)}"
-    assert (env.status.phase, env.said()) == ("booked", ("False", "NotYet", message))
+    assert (env.status.phase, env.condition_tuple()) == ("booked", ("False", "NotYet", message))
     env.now = NOW + 100
     env.run()
     assert (env.status.phase, env.status.start, env.status.end) == ("active", NOW + 100, NOW + 150)
@@ -122,7 +122,11 @@ def test_expiry_releases_all_allocations() -> None:
     env.run()
     env.now = NOW + 10
     env.run()
-    assert (env.allocations, env.status.phase, env.said()) == ({}, "expired", ("True", "Expired", "has ended"))
+    assert (env.allocations, env.status.phase, env.condition_tuple()) == (
+        {},
+        "expired",
+        ("True", "Expired", "has ended"),
+    )
     assert env.reservation.finalizers == ()
     assert env.run().claims == ()
 
@@ -132,8 +136,8 @@ def test_unschedulable_reservation_reports_the_placers_message() -> None:
     env = stage(a_node("a", count=4))
     decision = env.run()
     sentence = "no node fits: 1 node has 4 gpu free, 8 needed"
-    assert env.said("Unschedulable") == ("True", "NoFit", sentence)
-    assert env.said() == ("False", "NoFit", f"waits for a place: {sentence}")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", sentence)
+    assert env.condition_tuple() == ("False", "NoFit", f"is waiting for capacity: {sentence}")
     assert [event.type for event in decision.events] == ["PlacementFailed"]
     assert env.run().events == ()
 
@@ -144,14 +148,14 @@ def test_reservation_that_was_never_booked_also_expires() -> None:
     env.now = NOW + 20
     env.run()
     env.run()
-    assert env.said() == ("False", "Expired", "has ended: no place was found for it in time")
+    assert env.condition_tuple() == ("False", "Expired", "expired before capacity became available")
 
 
 def test_archived_pool_keeps_existing_bookings_and_accepts_no_new_ones() -> None:
     env = stage()
     env.archived = True
     env.run()
-    assert env.said("Unschedulable") == ("True", "NoFit", "the pool is archived")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "the pool is archived")
     booked = stage()
     booked.run()
     booked.archived = True
@@ -163,10 +167,10 @@ def test_reservation_with_a_missing_pool_is_unschedulable() -> None:
     env = stage()
     env.pool = False
     env.run()
-    assert env.said("Unschedulable") == (
+    assert env.condition_tuple("Unschedulable") == (
         "True",
         "NoPool",
-        "pool local does not exist; create it, or name another pool in the reservation",
+        "pool local does not exist; create it, or specify a different pool in the reservation",
     )
 
 
@@ -188,14 +192,18 @@ def test_host_binding_requires_the_device_limits_capability() -> None:
     env = stage(a_gpu_node("a"))
     env.fleet.put_node(replace(a_gpu_node("a"), pool="local"))
     env.run()
-    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node lacks capability devices.limits")
+    assert env.condition_tuple("Unschedulable") == (
+        "True",
+        "NoFit",
+        "no node fits: 1 node lacks capability devices.limits",
+    )
 
 
 @pytest.mark.req("P59", "P61")
 def test_kubernetes_binding_requires_the_kubernetes_capability() -> None:
     env = stage(binding="kubernetes")
     env.run()
-    assert "lacks capability binding.kubernetes" in str(env.said("Unschedulable"))
+    assert "lacks capability binding.kubernetes" in str(env.condition_tuple("Unschedulable"))
     able = stage(a_node("a", labels={"rmctl/cap.binding.kubernetes": "1"}), binding="kubernetes")
     able.run()
     assert able.status.phase == "active"
@@ -215,7 +223,7 @@ def test_lease_respects_dedication_to_another_tenant() -> None:
     node = replace(a_gpu_node("a", no_schedule=("cordoned", "dedicated=acme")), pool="local")
     env = stage(node, wholeNode=True, tenant="zen")
     env.run()
-    assert "1 node is dedicated to tenant acme" in str(env.said("Unschedulable"))
+    assert "1 node is dedicated to tenant acme" in str(env.condition_tuple("Unschedulable"))
     mine = stage(node, wholeNode=True, tenant="acme")
     mine.run()
     assert mine.status.phase == "active"
@@ -225,7 +233,7 @@ def test_a_lease_needs_an_empty_node() -> None:
     env = stage(wholeNode=True)
     env.fleet.put_claim(a_claim("a"))
     env.run()
-    assert "is in use by other jobs, exclusive use needed" in str(env.said("Unschedulable"))
+    assert "is in use by other jobs, but exclusive use is required" in str(env.condition_tuple("Unschedulable"))
 
 
 def test_a_gang_is_booked_whole_or_not_at_all() -> None:
@@ -243,7 +251,7 @@ def test_changed_reservation_keeps_its_booking_until_the_new_spec_fits() -> None
     more = a_reservation(devices=[{"class": "gpu", "count": 9}])
     env.reservation = replace(env.reservation, spec=more.spec, generation=2)
     env.run()
-    assert (env.said("Booked"), len(env.allocations)) == (
+    assert (env.condition_tuple("Booked"), len(env.allocations)) == (
         ("True", "Guaranteed", "a"),
         1,
     )
@@ -276,7 +284,11 @@ def test_victims_are_enqueued_and_keep_their_bookings_until_they_acknowledge() -
     assert (env.status.victims, env.status.starts_at) == (("cheap-b",), NOW)
     assert decision.enqueue == (Ref("reservation", "cheap-b", "default"),)
     sentence = "no node fits: 1 node has 6 gpu free, 8 needed; 1 node has 7 gpu free, 8 needed"
-    assert env.said() == ("False", "NoFit", f"waits for a place: {sentence}; preempts reservation cheap-b")
+    assert env.condition_tuple() == (
+        "False",
+        "NoFit",
+        f"is waiting for capacity: {sentence}; preempting reservation cheap-b",
+    )
     assert set(env.allocations) == set()
     assert env.fleet.claim("spot-b") is not None
 
@@ -308,7 +320,11 @@ def test_reservation_in_use_can_be_extended() -> None:
     env.fleet.put_claim(claim_of(user))
     env.reservation = changed_to(env.reservation, durationSeconds=500)
     env.run()
-    assert (env.status.phase, env.status.end, env.said("Booked")) == ("active", NOW + 500, ("True", "Guaranteed", "a"))
+    assert (env.status.phase, env.status.end, env.condition_tuple("Booked")) == (
+        "active",
+        NOW + 500,
+        ("True", "Guaranteed", "a"),
+    )
 
 
 @pytest.mark.req("P34", "P18")
@@ -318,11 +334,11 @@ def test_removed_leased_node_is_replaced_by_any_node_not_dedicated_to_another_te
     env.fleet.remove_node("a")
     env.fleet.put_node(a_node("b", no_schedule=("dedicated=zen",)))
     env.run()
-    assert env.said("Booked") == ("False", "NoFit", "no node fits: 1 node is dedicated to tenant zen")
+    assert env.condition_tuple("Booked") == ("False", "NoFit", "no node fits: 1 node is dedicated to tenant zen")
     assert (env.status.phase, [held.node for held in env.status.allocations]) == ("active", ["a"])
     env.fleet.put_node(a_node("c", no_schedule=("unreachable", "cordoned")))
     env.run()
-    assert env.said("Booked") == ("True", "Guaranteed", "c")
+    assert env.condition_tuple("Booked") == ("True", "Guaranteed", "c")
     assert [claim.node for claim in env.allocations.values()] == ["c"]
 
 
@@ -331,12 +347,12 @@ def test_reservation_with_an_unhealthy_device_is_rebooked_when_devices_are_avail
     env.run()
     env.fleet.put_node(a_node("a", count=3))
     assert env.run().claims == ()
-    assert (env.status.phase, env.said("Booked")) == (
+    assert (env.status.phase, env.condition_tuple("Booked")) == (
         "active", ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed"),
     )  # fmt: skip
     env.fleet.put_node(a_node("b", count=4))
     env.run()
-    assert (env.said("Booked"), env.status.allocations[0].node) == (("True", "Guaranteed", "b"), "b")
+    assert (env.condition_tuple("Booked"), env.status.allocations[0].node) == (("True", "Guaranteed", "b"), "b")
 
 
 def test_rebooking_keeps_the_original_start_time() -> None:
@@ -349,14 +365,18 @@ def test_rebooking_keeps_the_original_start_time() -> None:
     env.fleet.put_node(a_node("a", count=3))
     env.now = NOW + 50
     env.run()
-    assert env.said("Booked") == ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed")
+    assert env.condition_tuple("Booked") == ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed")
     env.fleet.put_node(a_node("b"))
     env.now = NOW + 60
     env.run()
-    assert (env.said("Booked"), env.status.start, env.status.end) == (("True", "Guaranteed", "b"), NOW, NOW + 100)
+    assert (env.condition_tuple("Booked"), env.status.start, env.status.end) == (
+        ("True", "Guaranteed", "b"),
+        NOW,
+        NOW + 100,
+    )
     env.reservation = replace(changed_to(env.reservation, durationSeconds=30), generation=3)
     env.run()
-    assert env.said() == ("True", "Expired", "has ended")
+    assert env.condition_tuple() == ("True", "Expired", "has ended")
 
 
 def test_changed_reservation_stays_on_its_node_if_it_still_fits() -> None:
@@ -373,9 +393,9 @@ def test_changed_reservation_stays_on_its_node_if_it_still_fits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "kept"), [(1, ["gpu-02"]), (2, ["gpu-02", "gpu-03"]), (3, ["gpu-00", "gpu-02", "gpu-03"])]
+    ("count", "retained"), [(1, ["gpu-02"]), (2, ["gpu-02", "gpu-03"]), (3, ["gpu-00", "gpu-02", "gpu-03"])]
 )
-def test_shrinking_keeps_the_gpus_in_use(count: int, kept: list[str]) -> None:
+def test_shrinking_keeps_the_gpus_in_use(count: int, retained: list[str]) -> None:
     env = stage(devices=[{"class": "gpu", "count": 4}], holder="ch")
     env.run()
     (own,) = env.allocations.values()
@@ -383,7 +403,7 @@ def test_shrinking_keeps_the_gpus_in_use(count: int, kept: list[str]) -> None:
     env.fleet.put_claim(claim_of(user))
     env.reservation = changed_to(env.reservation, devices=[{"class": "gpu", "count": count}])
     env.run()
-    assert [device.id for device in env.status.allocations[0].devices] == kept
+    assert [device.id for device in env.status.allocations[0].devices] == retained
 
 
 def test_shrinking_a_gang_keeps_the_members_with_running_jobs() -> None:
@@ -402,8 +422,8 @@ def test_shrinking_a_gang_keeps_the_members_with_running_jobs() -> None:
 def test_pending_gang_reports_how_many_members_fit() -> None:
     env = stage(a_node("a"), gang={"size": 3}, devices=[{"class": "gpu", "count": 4}])
     env.run()
-    message = "2 of 3 members have a place; for the next: no node fits: 1 node has 0 gpu free, 4 needed"
-    assert env.said("Booked") == ("False", "NoFit", message)
+    message = "2 of 3 members fit; for the next member, no node fits: 1 node has 0 gpu free, 4 needed"
+    assert env.condition_tuple("Booked") == ("False", "NoFit", message)
 
 
 def test_pending_change_keeps_waiting_after_the_old_booking_expires() -> None:
@@ -416,15 +436,15 @@ def test_pending_change_keeps_waiting_after_the_old_booking_expires() -> None:
     env.now = NOW + 10
     decision = env.run()
     reason = "no node fits: 1 node has 0 gpu free, 8 needed"
-    suffix = f"keeps its place on a until {rfc3339(NOW + 30)}"
-    assert env.said() == ("False", "NoFit", f"waits for a place: {reason}; {suffix}")
-    assert (env.said("Booked"), decision.requeue_after) == (("True", "Guaranteed", "a"), 20)
+    suffix = f"keeping its booking on a until {rfc3339(NOW + 30)}"
+    assert env.condition_tuple() == ("False", "NoFit", f"is waiting for capacity: {reason}; {suffix}")
+    assert (env.condition_tuple("Booked"), decision.requeue_after) == (("True", "Guaranteed", "a"), 20)
     env.now = NOW + 30
     env.run()
-    assert (env.allocations, env.status.phase, env.said()) == (
+    assert (env.allocations, env.status.phase, env.condition_tuple()) == (
         {},
         "pending",
-        ("False", "NoFit", f"waits for a place: {reason}"),
+        ("False", "NoFit", f"is waiting for capacity: {reason}"),
     )
     env.fleet.drop_claim("x2")
     env.now = NOW + 100
@@ -440,7 +460,10 @@ def test_reservation_on_a_lost_node_is_rebooked_on_another_node(spec: dict[str, 
     assert env.run().claims == (), "a silent node may still return"
     env.lost = ("a",)
     env.run()
-    assert (env.said("Booked") or ("",))[0] == "False"
+    assert (env.condition_tuple("Booked") or ("",))[0] == "False"
     env.fleet.put_node(a_node("b"))
     env.run()
-    assert (env.said("Booked"), next(iter(env.allocations.values())).node) == (("True", "Guaranteed", "b"), "b")
+    assert (env.condition_tuple("Booked"), next(iter(env.allocations.values())).node) == (
+        ("True", "Guaranteed", "b"),
+        "b",
+    )

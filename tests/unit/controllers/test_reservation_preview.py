@@ -84,7 +84,7 @@ def test_gang_preview_lists_the_members_of_the_best_placement(store: Store) -> N
     candidates = preview(store, gang={"size": 2})["candidates"]
     assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 8), ("c", 8)]
     reason = preview(store, gang={"size": 4})
-    message = "3 of 4 members have a place; for the next: no node fits: 3 nodes have 0 gpu free, 8 needed"
+    message = "3 of 4 members fit; for the next member, no node fits: 3 nodes have 0 gpu free, 8 needed"
     assert reason == {"fits": False, "candidates": [], "reason": message}
 
 
@@ -134,7 +134,7 @@ def test_preemption_victims_are_reported_only_for_a_non_preemptible_reservation(
 def test_reservation_whose_window_has_passed_does_not_fit(store: Store, window: dict[str, Any]) -> None:
     node(store, "a")
     fields = {name: rfc3339(value) if name != "durationSeconds" else value for name, value in window.items()}
-    assert preview(store, **fields)["reason"] == "has ended: no place was found for it in time"
+    assert preview(store, **fields)["reason"] == "expired before capacity became available"
 
 
 def test_booked_reservation_previews_its_current_node(store: Store) -> None:

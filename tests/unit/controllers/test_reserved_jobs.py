@@ -59,7 +59,7 @@ def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> Non
     assert (claim.inside, claim.starts_at, claim.ends_at) == ("r-night", START, START + 100)
     assert env.job.status.reservation is not None
     assert (env.job.status.reservation.name, env.job.status.reservation.until) == ("night", START + 100)
-    assert decision.events[0].message == "node-a of 1 node, tier local, in its reservation night"
+    assert decision.events[0].message == "assigned to node-a (out of 1 node), tier local, in reservation night"
     message = f"node-a of 1 nodes, tier local, in its reservation night until {rfc3339(START + 100)}"
     assert decision.events[0].payload["sentence"] == message
 
@@ -116,13 +116,15 @@ def test_job_waits_for_its_reservation_and_reports_the_start_time() -> None:
     night = booked(devices=devices("gpu-00", "gpu-01", "gpu-02"), starts_at=START + 50)
     env = with_gpus(night)
     env.run()
-    begins = f"its reservation night begins at {rfc3339(START + 50)}"
+    begins = f"its reservation night starts at {rfc3339(START + 50)}"
     message = f"no node fits: 1 node has 1 gpu free, 2 needed; {begins}"
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", message)
     request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=START)
     assert env.pool is not None
     (first, *_) = would_fit(request, env.fleet, policy_of(env.pool.spec))
-    assert first.text == f"its reservation night had begun, at {rfc3339(START + 50)} (it would run on node-a)"
+    assert (
+        first.text == f"its reservation night had started (it starts at {rfc3339(START + 50)}) (it would run on node-a)"
+    )
     env.now = START + 50
     env.run()
     assert stored_claim(env).inside == "r-night"
@@ -142,7 +144,7 @@ def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
     env.now = START + 100
     env.fleet.drop_claim(LAST.id)
     decision = env.run()
-    assert [event.message for event in decision.events] == ["its reservation has ended; it leaves node-a"]
+    assert [event.message for event in decision.events] == ["its reservation has ended, so it is leaving node-a"]
     assert ("stop/1/1" in env.effects, env.job.status.phase) == (True, "stopping")
     assert env.run().events == ()
     node = env.fleet.node("node-a")
@@ -158,7 +160,7 @@ def test_waiting_jobs_are_placed_before_a_job_that_left_its_reservation() -> Non
     env.fleet.drop_claim(LAST.id)
     env.run()
     env.report("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
-    message = "waits for a place: it has left its reservation; jobs already waiting are placed first"
+    message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
     assert (env.allocations, env.condition_tuple()) == ({}, ("False", "Starting", message))
     env.now = START + 101
     env.run()
@@ -194,7 +196,7 @@ def test_message_for_an_open_ended_reservation_has_no_end_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "holder"),
+    ("value", "holder"),
     [
         ("ch", "p/ch"),
         ("bundle/ch", "p/ch"),
@@ -204,8 +206,8 @@ def test_message_for_an_open_ended_reservation_has_no_end_time() -> None:
         (None, None),
     ],
 )
-def test_holder_is_a_bundle_a_job_or_free_text(told: str | None, holder: str | None) -> None:
-    spec = ReservationSpec.model_validate({"pool": "p", "amounts": {"cores": 1}, "holder": told})
+def test_holder_is_a_bundle_a_job_or_free_text(value: str | None, holder: str | None) -> None:
+    spec = ReservationSpec.model_validate({"pool": "p", "amounts": {"cores": 1}, "holder": value})
     assert holder_of("p", spec) == holder
 
 
@@ -225,5 +227,5 @@ def test_ready_message_names_the_reservation_and_its_end() -> None:
     assert env.condition_tuple("Ready") == (
         "True",
         "Running",
-        f"runs on node-a in its reservation night until {rfc3339(START + 100)}",
+        f"is running on node-a in reservation night until {rfc3339(START + 100)}",
     )

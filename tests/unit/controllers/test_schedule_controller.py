@@ -47,7 +47,7 @@ def decided(schedule: Schedule, now: float, *existing: Ref) -> Any:
 def test_first_reconcile_only_computes_the_next_run() -> None:
     decision = decided(a_schedule(), NOON + 60, JOB, SITE)
     assert (decision.enqueue, decision.requeue_after, decision.status.next_run_at) == ((), 3540.0, NOON + 3600)
-    assert decision.status.conditions[0].message == "runs at 2027-06-01T13:00:00Z, and reconciles 2 resources"
+    assert decision.status.conditions[0].message == "will next reconcile 2 resources at 2027-06-01T13:00:00Z"
 
 
 @pytest.mark.req("T53")
@@ -75,22 +75,22 @@ def test_early_reconcile_enqueues_nothing_and_a_cron_change_reschedules() -> Non
 
 
 @pytest.mark.parametrize(
-    ("spec", "told"),
+    ("spec", "message"),
     [
         ({"cron": "x", "wakes": [{"kind": "job", "key": "a"}]}, "spec.cron:"),
         ({"cron": "0 0 30 2 *", "wakes": [{"kind": "job", "key": "a"}]}, "spec.cron:"),
-        ({"cron": "0 0 * * *", "wakes": []}, "spec.wakes: at least 1 needed"),
+        ({"cron": "0 0 * * *", "wakes": []}, "spec.wakes: length must be at least 1"),
         ({"cron": "0 0 * * *", "timeZone": "X", "wakes": [{"kind": "job", "key": "a"}]}, "spec.timeZone:"),
         (
             {"cron": "0 0 * * *", "wakes": [{"kind": "Job", "key": "a"}]},
-            "spec.wakes[0].kind: expected lower-case letters",
+            "spec.wakes[0].kind: expected at most 63 lower-case letters",
         ),
     ],
 )
-def test_invalid_schedule_is_rejected(spec: dict[str, Any], told: str) -> None:
+def test_invalid_schedule_is_rejected(spec: dict[str, Any], message: str) -> None:
     with pytest.raises(Invalid) as refused:
         parse(ScheduleSpec, spec)
-    assert told in str(refused.value)
+    assert message in str(refused.value)
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def pulled(image: str, state: Any = "pending", number: int = 1, **fields: Any) -
 def test_spare_pulls_each_missing_image_once():
     env = a_spare(facts=facts(images=(WEB,)))
     assert env.run().effects == (pull(API),)
-    assert env.condition_tuple("ImagesPrefetched") == ("False", "Pulling", "pulls 1 of 2 images")
+    assert env.condition_tuple("ImagesPrefetched") == ("False", "Pulling", "is pulling 1 of 2 images")
     env.effects = pulled(API, error=f"pulling {API}, 120 of 480 MB")
     assert env.run().effects == ()
 
@@ -47,7 +47,7 @@ def test_spare_pulls_two_images_at_a_time_and_a_failed_pull_frees_its_slot():
     assert env.run().effects == (pull("a:1"), pull("b:1"))
     env.effects = pulled("a:1") | pulled("b:1")
     assert env.run().effects == ()
-    env.effects = pulled("a:1", error="a:1: its registry has no such image", code="PULL_FAILED") | pulled("b:1")
+    env.effects = pulled("a:1", error="a:1: image not found in the registry", code="PULL_FAILED") | pulled("b:1")
     assert env.run().effects == (pull("c:1"),)
 
 
@@ -57,11 +57,11 @@ def test_images_count_once_the_node_has_reported_them():
     assert [event.type for event in env.run().events] == ["NodeStarted"]
     env.facts = facts(images=(API, WEB, "other:1"))
     [event] = env.run().events
-    assert env.condition_tuple("ImagesPrefetched") == ("True", "AllHeld", "holds 2 images for the jobs to come")
+    assert env.condition_tuple("ImagesPrefetched") == ("True", "AllHeld", "has prefetched 2 images")
     assert (event.type, event.severity, event.message) == (
         "ImagesPrefetched",
         "Normal",
-        "holds 2 images for the jobs to come",
+        "has prefetched 2 images",
     )
     assert (env.run().events, env.node.status.images) == ((), (WEB, "other:1", API))
 
@@ -73,12 +73,16 @@ def test_images_count_once_the_node_has_reported_them():
         pulled(API, error=GONE, code="PULL_FAILED"),
         pulled(API, "rejected", error=GONE, code="UNSUPPORTED", completed_at=NOW),
     ],
-    ids=["and is tried again", "for good"],
+    ids=["and is retried", "permanently"],
 )
 def test_failed_pull_emits_one_event_and_the_spare_stays_cold(failed: dict[str, EffectRecord]):
     env = a_spare(facts=facts(images=(WEB,)), effects=failed)
     [_, event] = env.run().events
-    assert env.condition_tuple("ImagesPrefetched") == ("False", "PullFailed", f"lacks 1 of 2 images: {GONE}")
+    assert env.condition_tuple("ImagesPrefetched") == (
+        "False",
+        "PullFailed",
+        f"failed to prefetch 1 of 2 images: {GONE}",
+    )
     assert (event.type, event.severity) == ("ImagesPrefetched", "Warning")
     assert (env.run().events, env.run().effects) == ((), ())
 

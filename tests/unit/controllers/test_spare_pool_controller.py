@@ -30,8 +30,8 @@ def test_missing_spares_are_launched_in_the_first_elastic_tier():
     assert [(machine.tier, machine.spec["spare"], machine.spec["region"]) for machine in machines_of(decision)] == [
         ("spot", tag, "eu-central-1")
     ] * 2
-    assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
-    assert env.condition_tuple() == ("False", "Provisioning", "has 0 of 2 spares, 2 on their way")
+    assert decision.events == (Event("SpareUnderflow", "has only 0 of 2 spares", "Warning"),)
+    assert env.condition_tuple() == ("False", "Provisioning", "has 0 of 2 spares, 2 provisioning")
 
 
 @pytest.mark.req("F238")
@@ -56,8 +56,8 @@ def test_a_spare_that_takes_a_job_is_replaced_and_stays_an_ordinary_node():
     env.take(taken)
     decision = env.run()
     assert len(machines_of(decision)) == 1
-    assert decision.events == (Event("SpareUnderflow", "1 of 2 spares", "Warning"),)
-    assert env.condition_tuple("Underflow") == ("True", "Provisioning", "1 of 2 spares, 1 on its way")
+    assert decision.events == (Event("SpareUnderflow", "has only 1 of 2 spares", "Warning"),)
+    assert env.condition_tuple("Underflow") == ("True", "Provisioning", "1 of 2 spares, 1 provisioning")
     assert env.status.consumed_last_hour == 1
     env.claimed.clear()  # the job has left
     env.boot_all()
@@ -101,7 +101,7 @@ def test_the_coldest_spares_above_the_target_are_drained():
     assert env.status.warm == 1
     env.spec = {"targetCount": 1}
     decision = env.run()
-    reason = {"reason": "2 spares too many in pool cloud"}
+    reason = {"reason": "2 surplus spares in pool cloud"}
     assert drains_of(decision) == (RequestDrain(cold, reason), RequestDrain(lukewarm, reason))
     assert decision.guards == (RequireUnconsumed(cold), RequireUnconsumed(lukewarm))
     assert env.condition_tuple() == ("True", "AtTarget", "has 1 of 1 spare")
@@ -144,12 +144,12 @@ def test_failed_launch_backs_off_for_a_minute():
     decision = env.run()
     assert (machines_of(decision), decision.requeue_after) == ((), 60)
     assert env.status.next_attempt_at == NOW + 60
-    why = f"{refused} did not come, see `rmctl events --for node/{refused}`"
+    why = f"{refused} failed to launch; see `rmctl events --for node/{refused}`"
     at = "1970-01-12T13:47:40Z"
     assert env.condition_tuple() == (
         "False",
         "BackingOff",
-        f"has 0 of 1 spare; {why}; the next machine is ordered at {at}",
+        f"has 0 of 1 spare; {why}; the next launch is at {at}",
     )
     env.now += 59
     assert machines_of(env.run()) == ()
@@ -168,7 +168,7 @@ def test_rejected_launches_do_not_report_the_same_shortage_again():
         env.remove(machines_of(ordered)[0].node)
         events += [*ordered.events, *env.run().events]
         env.now += 60
-    assert events == [Event("SpareUnderflow", "0 of 1 spare", "Warning")]
+    assert events == [Event("SpareUnderflow", "has only 0 of 1 spare", "Warning")]
 
 
 def test_instance_terminated_while_booting_counts_as_a_failed_launch():
@@ -193,8 +193,8 @@ def test_pool_without_an_elastic_tier_reports_the_shortage_once_and_launches_not
     env = SpareStage(tier=None)
     decision = env.run()
     assert machines_of(decision) == ()
-    assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
-    message = "pool cloud starts no machines: give it an elastic tier, or lower targetCount"
+    assert decision.events == (Event("SpareUnderflow", "has only 0 of 2 spares", "Warning"),)
+    message = "pool cloud cannot launch instances: add an elastic tier, or lower targetCount"
     assert env.condition_tuple() == ("False", "Underflow", f"has 0 of 2 spares; {message}")
     assert env.condition_tuple("Stalled") == ("True", "NoElasticTier", message)
     assert env.run().events == ()
@@ -210,7 +210,8 @@ LIMITS = {
         {"limits": {"spendPerHour": 0.15}},
         "SpendCeiling",
         (
-            "m5.large costs 0.1 per hour, and the pool spends 0.1 of at most 0.15: raise its spendPerHour, "
+            "m5.large costs 0.1 per hour, and the pool is already spending 0.1 of its 0.15 limit: "
+            "raise its spendPerHour, "
             "or lower targetCount"
         ),
     ),
@@ -232,13 +233,17 @@ def test_pool_limits_apply_to_spares(case):
 def test_nothing_is_launched_if_the_provider_is_not_configured():
     env = SpareStage(clouds=frozenset())
     assert machines_of(env.run()) == ()
-    assert env.condition_tuple("Stalled") == ("True", "NoAccess", "tier spot: the settings of the server have no [aws]")
+    assert env.condition_tuple("Stalled") == (
+        "True",
+        "NoAccess",
+        "tier spot: the server settings have no [aws] section",
+    )
 
 
 def test_instance_type_removed_from_the_tier_is_reported():
     env = SpareStage({"shape": {"instanceType": "m4.large", "region": "eu-central-1"}})
     env.run()
-    message = "tier spot offers no m4.large any more: change shape.instanceType"
+    message = "tier spot no longer offers m4.large: change shape.instanceType"
     assert env.condition_tuple("Stalled") == ("True", "InvalidShape", message)
 
 
@@ -289,13 +294,13 @@ def test_repeatedly_terminating_new_spares_is_reported_as_flapping():
     env.spec = {"targetCount": 1}
     env.run()
     message = (
-        "3 times within an hour, spares were ended soon after their order: a targetCount of 3 would have kept them"
+        "spares were terminated soon after launch 3 times in the last hour: a targetCount of 3 would have kept them"
     )
     assert env.condition_tuple("Flapping") == ("True", "ReplacedTooOften", message)
     assert env.status.suggested_target == 3
     env.now += 3600
     env.run()
-    assert env.condition_tuple("Flapping") == ("False", "Quiet", "spares are kept")
+    assert env.condition_tuple("Flapping") == ("False", "Quiet", "the number of spares is stable")
     assert env.status.suggested_target is None
 
 
@@ -311,7 +316,7 @@ def test_deleting_a_spare_pool_terminates_only_unconsumed_spares():
     assert {drain.node for drain in drains_of(decision)} == {cordoned, idle}
     assert spares_of(decision) == (TagSpare("rack-1", None),)
     assert decision.finalizers == ("rmctl/spares",)
-    assert env.condition_tuple() == ("False", "Deleting", f"waits for the end of {cordoned}, {idle}")
+    assert env.condition_tuple() == ("False", "Deleting", f"is waiting for {cordoned}, {idle} to terminate")
     assert drains_of(env.run()) == ()
     env.remove(cordoned)
     env.remove(idle)
@@ -326,5 +331,5 @@ def test_a_spare_pool_is_reconciled_once_a_minute():
 def test_tier_without_an_image_launches_no_spares():
     env = SpareStage(tier={"machine": None})
     assert machines_of(env.run()) == ()
-    message = "tier spot of pool cloud launches nothing: machine.image is not set"
+    message = "tier spot in pool cloud cannot launch instances: machine.image is not set"
     assert env.condition_tuple("Stalled") == ("True", "NoElasticTier", message)

@@ -24,7 +24,7 @@ def test_unused_template_is_ready() -> None:
     assert decision.status == TemplateStatus(
         observed_generation=1,
         images=("i:1", "i:2"),
-        conditions=(condition("Ready", True, "Valid", "is valid, 2 images"),),
+        conditions=(condition("Ready", True, "Valid", "is valid and lists 2 images"),),
     )
 
 
