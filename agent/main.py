@@ -1,4 +1,6 @@
-"""The agent's entry point. The agent runs until SIGTERM, and its jobs keep running after it exits.
+"""The agent's entry point.
+
+The agent runs until SIGTERM, and its jobs keep running after it exits.
 
 A lock on the data directory prevents a second agent from using it.
 """

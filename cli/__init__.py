@@ -1,1 +1,4 @@
-"""The rmctl command line. A command's module is imported only when the command runs."""
+"""The rmctl command line.
+
+A command's module is imported only when the command runs.
+"""

@@ -1,4 +1,7 @@
-"""CLI errors. Each has a human-readable message, an exit code, and a machine-readable Status object."""
+"""CLI errors.
+
+Each has a human-readable message, an exit code, and a machine-readable Status object.
+"""
 
 from __future__ import annotations
 

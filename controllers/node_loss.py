@@ -21,7 +21,7 @@ class Silence:
 
     nodes: int
     names: tuple[str, ...]
-    problem: str = "silent"
+    problem: str = "not responding"
 
     def exceeds(self, brake: Brake) -> bool:
         """Return True if too many nodes are affected to replace them, since the cause probably lies elsewhere."""

@@ -1,4 +1,7 @@
-"""The Alembic environment. Migrations run on the connection of the store being opened."""
+"""The Alembic environment.
+
+Migrations run on the connection of the store being opened.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Node filters. Each returns None to accept a node, or a human-readable reason to reject it."""
+"""Node filters.
+
+Each returns None to accept a node, or a human-readable reason to reject it.
+"""
 
 # ruff: noqa: ARG001  all filters share one signature
 

@@ -1,4 +1,7 @@
-"""Schema models for a resource's `metadata`. The actual document is built by `wire.metadata_of`."""
+"""Schema models for a resource's `metadata`.
+
+The actual document is built by `wire.metadata_of`.
+"""
 
 from __future__ import annotations
 

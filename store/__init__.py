@@ -1,1 +1,4 @@
-"""The server's durable state. This is the only package that contains SQL."""
+"""The server's durable state.
+
+This is the only package that contains SQL.
+"""

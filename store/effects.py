@@ -1,4 +1,7 @@
-"""The effect ledger. Each effect is recorded before it is applied, claimed by one worker, and finalized once."""
+"""The effect ledger.
+
+Each effect is recorded before it is applied, claimed by one worker, and finalized once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Resource events. Identical events are merged into one row with a count."""
+"""Resource events.
+
+Identical events are merged into one row with a count.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Workflow runs. Each is requested once per key, started by a scheduler, and ended by a completion report."""
+"""Workflow runs.
+
+Each is requested once per key, started by a scheduler, and ended by a completion report.
+"""
 
 from __future__ import annotations
 

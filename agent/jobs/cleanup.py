@@ -1,4 +1,7 @@
-"""Stops all jobs after the agent has exited. Used at machine shutdown, and by demos and tests."""
+"""Stops all jobs after the agent has exited.
+
+Used at machine shutdown, and by demos and tests.
+"""
 
 from __future__ import annotations
 

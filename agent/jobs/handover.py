@@ -1,4 +1,6 @@
-"""Hands a job's output over from one instance to another. Each instance talks to its agent over a Unix socket.
+"""Hands a job's output over from one instance to another.
+
+Each instance talks to its agent over a Unix socket.
 
 The job connects to its instance's socket, and the agent sends one line of JSON for each state that the job must enter.
 The job must respond to each line before it receives the next. The first line on a connection is always the current

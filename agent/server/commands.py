@@ -1,4 +1,7 @@
-"""Executes server commands. Each command is journaled first and executed once, even if it is redelivered."""
+"""Executes server commands.
+
+Each command is journaled first and executed once, even if it is redelivered.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Stores the latest database epoch that this agent has seen. Each restore increments the epoch."""
+"""Stores the latest database epoch that this agent has seen.
+
+Each restore increments the epoch.
+"""
 
 from __future__ import annotations
 

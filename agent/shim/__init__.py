@@ -1,1 +1,4 @@
-"""The shim: the parent process of one job. It imports only the standard library."""
+"""The shim: the parent process of one job.
+
+It imports only the standard library.
+"""

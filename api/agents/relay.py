@@ -1,4 +1,7 @@
-"""Forwards `exec` and log reads to the server that holds the node's stream. Requests travel at most one hop."""
+"""Forwards `exec` and log reads to the server that holds the node's stream.
+
+Requests travel at most one hop.
+"""
 
 from __future__ import annotations
 

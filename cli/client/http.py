@@ -1,4 +1,7 @@
-"""The HTTP client for Unix sockets and TCP. Uses only the standard library, which keeps startup fast."""
+"""The HTTP client for Unix sockets and TCP.
+
+Uses only the standard library, which keeps startup fast.
+"""
 
 from __future__ import annotations
 

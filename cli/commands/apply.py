@@ -391,9 +391,7 @@ def _placement_cells(placement: Item) -> tuple[str, str, str]:
     job = _job_name(placement)
     tier = f"tier {placement['tier']}" if placement.get("tier") else ""
     if placement.get("runTimes"):
-        sentence = str(placement.get("sentence") or "")
-        verb = "runs at" if sentence.startswith("runs at ") else "changes"
-        return (job, verb, sentence.removeprefix(verb).lstrip())
+        return (job, "cron job", str(placement.get("sentence") or ""))
     if placement.get("answer") == "runs":
         outcome = f"unchanged; {placement.get('sentence')}" if placement.get("reloads") else "unchanged"
         return (job, f"on {placement.get('node')}", outcome)

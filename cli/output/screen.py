@@ -1,4 +1,7 @@
-"""Terminal rendering with `rich`. Import this module only if `terminal.coloured()` is true."""
+"""Terminal rendering with `rich`.
+
+Import this module only if `terminal.coloured()` is true.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Plain-text tables. Columns fit their widest cell, nothing is truncated, and every cell is escaped."""
+"""Plain-text tables.
+
+Columns fit their widest cell, nothing is truncated, and every cell is escaped.
+"""
 
 from __future__ import annotations
 

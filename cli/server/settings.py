@@ -1,4 +1,7 @@
-"""Server settings. Flags override `RM_*` environment variables, which override the TOML file."""
+"""Server settings.
+
+Flags override `RM_*` environment variables, which override the TOML file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Reconciles a webhook by reporting its URL. The API server receives the deliveries."""
+"""Reconciles a webhook by reporting its URL.
+
+The API server receives the deliveries.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Builds webhook request bodies. Markup and mentions are disabled, because messages quote user-supplied text."""
+"""Builds webhook request bodies.
+
+Markup and mentions are disabled, because messages quote user-supplied text.
+"""
 
 from __future__ import annotations
 

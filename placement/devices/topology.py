@@ -1,4 +1,7 @@
-"""A node's devices, with their health and links. Nodes of the same type share one topology object."""
+"""A node's devices, with their health and links.
+
+Nodes of the same type share one topology object.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Secret storage. Values are held in private files, and the database holds only an index."""
+"""Secret storage.
+
+Values are held in private files, and the database holds only an index.
+"""
 
 from __future__ import annotations
 

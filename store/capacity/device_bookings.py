@@ -1,4 +1,7 @@
-"""Node devices and their bookings. The SQL statements themselves prevent overbooking."""
+"""Node devices and their bookings.
+
+The SQL statements themselves prevent overbooking.
+"""
 
 from __future__ import annotations
 

@@ -279,11 +279,6 @@ def drop_node(tx: Tx, node: str, pool: str) -> None:
     _update_rollup(tx, pool, removed)
 
 
-def node_capacity(tx: Tx, node: str) -> dict[str, tuple[int, int, int]]:
-    """Return a node's (total, allocatable, allocated) amounts by resource."""
-    return {row.resource: (row.total, row.capacity, row.allocated) for row in tx.execute(_scalars, {"n": node})}
-
-
 def block(tx: Tx, node: str, reason: str, cause: str = "") -> None:
     """Block new allocations on a node. Repeating a block with the same reason and cause is a no-op."""
     if tx.write(_block, {"node": node, "reason": reason, "cause": cause, "since": tx.now}).rowcount:

@@ -1,4 +1,7 @@
-"""Preempts reservations in favor of another. Their jobs keep their capacity until they have stopped."""
+"""Preempts reservations in favor of another.
+
+Their jobs keep their capacity until they have stopped.
+"""
 
 from __future__ import annotations
 

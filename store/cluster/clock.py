@@ -1,4 +1,7 @@
-"""The database clock. All servers use it, so that leases are not affected by clock skew."""
+"""The database clock.
+
+All servers use it, so that leases are not affected by clock skew.
+"""
 
 from __future__ import annotations
 

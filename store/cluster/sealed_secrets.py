@@ -1,4 +1,7 @@
-"""Secret storage for a shared database, which holds encrypted values. Only the servers have the key."""
+"""Secret storage for a shared database, which holds encrypted values.
+
+Only the servers have the key.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Server leases in a shared store. A server's claims are released when its lease expires."""
+"""Server leases in a shared store.
+
+A server's claims are released when its lease expires.
+"""
 
 from __future__ import annotations
 

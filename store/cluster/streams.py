@@ -1,4 +1,6 @@
-"""Tracks which server owns each node's agent stream. Only the owner sends the node commands and stores its reports.
+"""Tracks which server owns each node's agent stream.
+
+Only the owner sends the node commands and stores its reports.
 
 A single-server store has no such rows.
 """

@@ -13,7 +13,11 @@ from tests.architecture.tree import PACKAGES, ROOT, files, modules, relative_pat
 
 PUBLIC = ("rmctl/", "controllers/definitions/sdk/", "controllers/definitions/shipped/")
 """Called by user programs, or loaded by the server in the same way as user files."""
-LOADED_BY_NAME = {"cli/server/main.py: run", "store/cluster/postgres/dialect.py: Dialect"}
+LOADED_BY_NAME = {
+    "agent/containers/runner.py: main",
+    "cli/server/main.py: run",
+    "store/cluster/postgres/dialect.py: Dialect",
+}
 CALLED_BY_LIBRARIES = re.compile(
     r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|capture_signals|collect|emit|find_spec|get_data|get_filename"
     r"|handle_error|log_message|processing_version"
@@ -21,6 +25,7 @@ CALLED_BY_LIBRARIES = re.compile(
 
 # The formatter normalizes the layout, so regular expressions suffice. They are several times faster than parsing.
 LONG_STRING = re.compile(r"(f?)(\"{3}|'{3}).*?\2", re.DOTALL)
+COMMENT = re.compile(r"(?:^ *|  )# .*", re.MULTILINE)
 REGISTERED = re.compile(r"^ *@(?:\w*app\.\w+|\w+_validator)\(.*?def \w+", re.MULTILINE | re.DOTALL)
 TOP_LEVEL = re.compile(r"^(?:(?:async def|def|class) (\w+)|(\w+(?:, \w+)*)(?:: [^=\n]+)? = )", re.MULTILINE)
 METHOD = re.compile(r"^    (?:async )?def (\w+)", re.MULTILINE)
@@ -36,7 +41,7 @@ def test_every_definition_is_used_by_the_source() -> None:
     used.update(attribute for template in templates for attribute in re.findall(r"\.\w+", template))
     defined: dict[str, str] = {}
     for path in modules(*PACKAGES):
-        code = LONG_STRING.sub(interpolations, path.read_text(encoding="utf-8"))
+        code = COMMENT.sub("", LONG_STRING.sub(interpolations, path.read_text(encoding="utf-8")))
         used.update(references(code))
         if not relative_path(path).startswith(PUBLIC):
             defined.update(definitions(path, code))

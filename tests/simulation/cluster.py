@@ -1,4 +1,7 @@
-"""Simulated servers that share one store. Notifications may be delayed or lost, and a server may hang."""
+"""Simulated servers that share one store.
+
+Notifications may be delayed or lost, and a server may hang.
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from tests.simulation.disruption_laws import LASTING_DEFERRALS
 from tests.simulation.machine import always_exits, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
 from tests.support.decisions import blocks_of, machines_of
-from tests.support.ledger_totals import sum_claims
+from tests.support.ledger_totals import node_capacity, sum_claims
 
 if TYPE_CHECKING:
     from tests.simulation.server import SimServer
@@ -176,7 +176,7 @@ class FinalChecks:
                 yield f"rollup of {resource} is {claimed}, the claims add up to {summed[resource]}"
         for node in self._world.nodes:
             claims = ledger.list_allocations(tx, node=node.name)
-            for resource, (_, _, claimed) in ledger.node_capacity(tx, node.name).items():
+            for resource, (_, _, claimed) in node_capacity(tx, node.name).items():
                 total = sum(dict(ledger.scalars(claim))[resource] for claim in claims)
                 if total != claimed:
                     yield f"{node.name} has {claimed} {resource} claimed, the claims add up to {total}"

@@ -13,9 +13,9 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.resource import Resource
 from rmctl.store import resources
-from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.simulation.machine import always_exits
+from tests.support.ledger_totals import node_capacity
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -51,7 +51,7 @@ class ServiceLaws:
             return
         node = self._nodes.get(allocation.node)
         with self._world.committed() as tx:
-            free = ledger.node_capacity(tx, allocation.node)["vcpu"][1] - sum(claim.capacity_milli for claim in claims)
+            free = node_capacity(tx, allocation.node)["vcpu"][1] - sum(claim.capacity_milli for claim in claims)
         owners = {claim.owner.name for claim in claims}
         for service in self._services.values():
             needs = service.status.needs
@@ -79,6 +79,6 @@ def _job_on(tx: Tx, service: NodeService, node: Node) -> Iterator[str]:
         yield f"{service.ref} has no job on {node.name}"
     elif job.status.phase != "running" and job.spec.active and not always_exits(job.spec):
         needed = round(job.spec.requirements.required_capacity * 1000)
-        _, allocatable, claimed = ledger.node_capacity(tx, node.name)["vcpu"]
+        _, allocatable, claimed = node_capacity(tx, node.name)["vcpu"]
         if allocatable - claimed >= needed:
             yield f"{job.ref} is {job.status.phase}, but {node.name} has {allocatable - claimed} of {needed} free"

@@ -59,8 +59,10 @@ def test_ten_jobs_that_fit_on_two_machines_get_exactly_two(world: World, cloud: 
         until(world, 45, lambda: running(world) == 10)
         with world.committed() as tx:
             job_events = [event for job in resources.list_all(tx, "job") for event in events.list_for(tx, uid=job.uid)]
-        expected = [f"{instance.request.node}, a new machine, tier cloud" for instance in cloud.live_instances]
-        assert sorted(event.message for event in job_events if "new machine" in event.message) == sorted(expected)
+        expected = [
+            f"assigned to {instance.request.node} (a new instance), tier cloud" for instance in cloud.live_instances
+        ]
+        assert sorted(event.message for event in job_events if "new instance" in event.message) == sorted(expected)
 
     world.play(story)
     assert len(cloud.instances) == 2
@@ -90,7 +92,7 @@ def test_a_spare_that_takes_a_job_is_replaced_within_seconds(world: World, cloud
         until(world, 45, lambda: bool(message(world, SPARES, "Ready")))
         apply_jobs(world, 1)
         until(world, 2, lambda: len(cloud.instances) == 3)
-        assert message(world, SPARES, "Underflow") == "1 of 2 spares, 1 on its way"
+        assert message(world, SPARES, "Underflow") == "1 of 2 spares, 1 provisioning"
         world.scheduler.sleep(BOOT + 2 * IDLE)
 
     world.play(story)

@@ -1,4 +1,7 @@
-"""A store, the agent API and real agent processes. Tests wait for writes instead of sleeping."""
+"""A store, the agent API and real agent processes.
+
+Tests wait for writes instead of sleeping.
+"""
 
 from __future__ import annotations
 

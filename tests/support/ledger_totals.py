@@ -1,9 +1,14 @@
-"""Computes a pool's totals from its allocations, independently of the rollup."""
+"""Reads the ledger's totals for a node, and recomputes a pool's from its allocations."""
 
 from __future__ import annotations
 
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+
+
+def node_capacity(tx: Tx, node: str) -> dict[str, tuple[int, int, int]]:
+    """Return a node's (total, allocatable, allocated) amounts by resource."""
+    return {row.resource: (row.total, row.capacity, row.allocated) for row in tx.execute(ledger._scalars, {"n": node})}
 
 
 def sum_claims(tx: Tx, pool: str) -> dict[str, int]:

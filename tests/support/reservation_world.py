@@ -1,4 +1,7 @@
-"""Runs the reservation controller on a real store. Jobs are bare claims that the test starts and stops."""
+"""Runs the reservation controller on a real store.
+
+Jobs are bare claims that the test starts and stops.
+"""
 
 from __future__ import annotations
 

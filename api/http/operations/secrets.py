@@ -1,4 +1,7 @@
-"""`…/namespaces/PROJECT/secrets`: sets, lists and deletes secrets. Values are write-only."""
+"""`…/namespaces/PROJECT/secrets`: sets, lists and deletes secrets.
+
+Values are write-only.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Issues, lists and revokes user tokens and client certificates. Listings never include secrets."""
+"""Issues, lists and revokes user tokens and client certificates.
+
+Listings never include secrets.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Looks up presenters by kind. Every `Presenter` subclass in this package is registered under its `kind`."""
+"""Looks up presenters by kind.
+
+Every `Presenter` subclass in this package is registered under its `kind`.
+"""
 
 from __future__ import annotations
 

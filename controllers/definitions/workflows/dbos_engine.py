@@ -123,19 +123,19 @@ class WorkerHandle:
         for messages in queues:
             messages.put(None)
 
-    def _dispatch(self, message: Document) -> None:
-        if "pong" in message:
+    def _dispatch(self, frame: Document) -> None:
+        if "pong" in frame:
             self._missed_pings = 0
             return
-        if "known" in message:
+        if "known" in frame:
             with self._store.read() as tx:
-                deleted = workflow_runs.unknown_ids(tx, message["known"])
+                deleted = workflow_runs.unknown_ids(tx, frame["known"])
             self.post({"do": "drop", "ids": list(deleted)})
             return
         with self._lock:
-            messages = self._queues.get(str(message.get("run")))
+            messages = self._queues.get(str(frame.get("run")))
         if messages is not None:
-            messages.put(message)
+            messages.put(frame)
 
 
 class DbosEngine:
@@ -178,9 +178,9 @@ class DbosEngine:
         messages = worker.open_queue(run.run_id)
         worker.post(self._message(run, path))
         superseded, failure = False, None
-        while (message := messages.get()) is not None and "over" not in message:
+        while (frame := messages.get()) is not None and "over" not in frame:
             try:
-                reply = self._writer.write(partial(_record, run=run, message=message))
+                reply = self._writer.write(partial(_record, run=run, frame=frame))
             except Superseded:
                 superseded = True
                 worker.post({"do": "cancel", "run": run.run_id})
@@ -189,13 +189,13 @@ class DbosEngine:
                 failure = {"failed": f"the workflow sent {error}"}
                 worker.post({"do": "cancel", "run": run.run_id})
                 continue
-            if "ask" in message:
+            if "ask" in frame:
                 worker.post({"do": "answer", "run": run.run_id, "answer": reply})
-        if message is None:
+        if frame is None:
             raise RunProcessDied(worker.process.exit_description())
         if superseded:
             raise Superseded(run.run_id)
-        return failure or self._read_outcome(run, message["over"])
+        return failure or self._read_outcome(run, frame["over"])
 
     def interrupt(self, run_id: str) -> None:
         if self._worker is not None:
@@ -236,10 +236,10 @@ class DbosEngine:
                 return outcome
 
 
-def _record(tx: Tx, *, run: RunRecord, message: Document) -> Document | None:
-    if "ask" in message:
-        return handle_step_request(tx, run=run, message=message["ask"])
-    update = message["note"]
+def _record(tx: Tx, *, run: RunRecord, frame: Document) -> Document | None:
+    if "ask" in frame:
+        return handle_step_request(tx, run=run, message=frame["ask"])
+    update = frame["note"]
     workflow_steps.record_state(tx, run, str(update["name"]), update["state"], update["error"])
     return None
 

@@ -135,11 +135,11 @@ def run_workflow(
     deadline = clock() + runner.deadline
     runner.channel.send({"do": "workflow", "input": run_input})
     while True:
-        message = runner.channel.receive(max(deadline - clock(), 0.0))
-        if message is None:
+        frame = runner.channel.receive(max(deadline - clock(), 0.0))
+        if frame is None:
             return {"failed": f"timed out after {runner.deadline:g} s", "spent": True}
-        if "cancelled" in message:
+        if "cancelled" in frame:
             raise ConnectionClosed("interrupted")
-        if not isinstance(message.get("ask"), dict):
-            return message
-        runner.channel.send(handle(message["ask"]))
+        if not isinstance(frame.get("ask"), dict):
+            return frame
+        runner.channel.send(handle(frame["ask"]))

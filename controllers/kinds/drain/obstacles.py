@@ -1,4 +1,7 @@
-"""Finds what blocks jobs from leaving a node, other than capacity. Shared by drains and their dry runs."""
+"""Finds what blocks jobs from leaving a node, other than capacity.
+
+Shared by drains and their dry runs.
+"""
 
 from __future__ import annotations
 

@@ -63,12 +63,13 @@ TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Filters that a node may pass later without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
+NO_PROGRAM = "noProgram"
 PLACEMENT_FAILURES = {
     NO_CAPACITY: "is unschedulable: no node in its pool fits",
     NOT_ADMITTED: "is unschedulable: a placement plugin rejected it",
+    NO_PROGRAM: "is unschedulable: every node that fits has rejected its start",
 }
-"""PlacementFailed messages by the placer's code. They omit details so that repeated events can be deduplicated."""
-NO_NODE_CAN_START = "is unschedulable: every node that fits has rejected its start"
+"""PlacementFailed messages by the payload's code. They omit details so that repeated events can be deduplicated."""
 
 
 class _Failure(NamedTuple):
@@ -398,7 +399,8 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     )
     event = None
     if not recorded:
-        event = Event("PlacementFailed", NO_NODE_CAN_START if stuck else PLACEMENT_FAILURES[code], "Warning", payload)
+        code = NO_PROGRAM if stuck else code
+        event = Event("PlacementFailed", PLACEMENT_FAILURES[code], "Warning", {**payload, "code": code})
         waiting = waiting.adding(events=(event,), enqueue=_jobs_to_enqueue(builder, only_untried=True))
     refusals = known_refusals(builder.status, builder.now)
     start_problem = messages.missing_program(builder.job, refusals) if stuck else ""

@@ -1,4 +1,7 @@
-"""Fetches shapes and platform images from OCI Compute. Its API does not provide prices."""
+"""Fetches shapes and platform images from OCI Compute.
+
+Its API does not provide prices.
+"""
 
 from __future__ import annotations
 

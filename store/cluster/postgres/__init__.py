@@ -1,1 +1,4 @@
-"""The PostgreSQL backend. Its driver is an optional dependency."""
+"""The PostgreSQL backend.
+
+Its driver is an optional dependency.
+"""

@@ -235,7 +235,7 @@ def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:
     env.at(15)
     decision = env.at(60)
     assert (env.node.status.phase, decision.requeue_after) == ("silent", 5)
-    cause = "3 of 10 nodes in pool local are silent. Look for a common cause"
+    cause = "3 of 10 nodes in pool local are not responding. Look for a common cause"
     assert env.condition_tuple() == (
         "Unknown",
         "Silent",

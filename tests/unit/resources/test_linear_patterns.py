@@ -1,4 +1,7 @@
-"""User input is parsed in linear time. At these sizes, a quadratic parser would hit the test timeout."""
+"""User input is parsed in linear time.
+
+At these sizes, a quadratic parser would hit the test timeout.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
+from tests.support.ledger_totals import node_capacity
 
 GPUS = tuple(Device(f"gpu-{n}", "gpu", {"gpuModel": "H100"}, links={"gpu-0": "NV"} if n else {}) for n in range(3))
 
@@ -38,7 +39,7 @@ def state(store: Store):
         return (
             ledger.list_allocations(tx),
             device_bookings.all_bookings(tx),
-            ledger.node_capacity(tx, "n"),
+            node_capacity(tx, "n"),
             ledger.rollup(tx, "p"),
         )
 

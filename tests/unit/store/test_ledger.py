@@ -9,7 +9,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity import ledger
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
-from tests.support.ledger_totals import sum_claims
+from tests.support.ledger_totals import node_capacity, sum_claims
 
 
 def an_allocation(id_: str = "a", node: str = "n", **more) -> Allocation:
@@ -30,7 +30,7 @@ def reserve(store: Store, allocation: Allocation) -> None:
 
 def state(store: Store):
     with store.read() as tx:
-        return ledger.node_capacity(tx, "n"), ledger.list_allocations(tx), ledger.rollup(tx, "p")
+        return node_capacity(tx, "n"), ledger.list_allocations(tx), ledger.rollup(tx, "p")
 
 
 @pytest.mark.req("P42", "P118", "P123")

@@ -32,6 +32,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.ledger_totals import node_capacity
 from tests.support.stores import bypass_writer, only_sqlite
 
 REASONS = ("cordoned", "unreachable", "dedicated=acme", "dedicated=zen", "not ready")
@@ -215,7 +216,7 @@ def test_planner_ledger_and_rollup_round_capacity_alike(store: Store) -> None:
         assert (
             capacity,
             node.capacity.capacity_milli,
-            ledger.node_capacity(tx, "n")["vcpu"][1],
+            node_capacity(tx, "n")["vcpu"][1],
             ledger.rollup(tx, "local")["vcpu"][0],
         ) == (29, 29, 29, 29)
     assert rejection_reason(store, an_allocation(milli=29)) is None
