@@ -1,4 +1,4 @@
-"""Generates the placement trace diagram and table in docs/scheduling.md. Run `python docs/placement_picture.py`."""
+"""Generates the placement trace diagram and output in docs/scheduling.md. Run `python docs/placement_picture.py`."""
 
 from __future__ import annotations
 
@@ -100,16 +100,11 @@ def rows() -> list[Row]:
     return results
 
 
-def table() -> str:
-    lines = [f"| {row.node} | {row.verdict} | {_filter_name(row)} | {row.evidence} |" for row in rows()]
-    return "\n".join(("| node | verdict | filter | evidence |", "|---|---|---|---|", *lines)) + "\n"
-
-
 def generated() -> str:
-    """Return the generated part of the page: the diagram, its table, and the output of `plan --trace`."""
+    """Return the generated part of the page: the diagram and the output of `plan --trace`."""
     printed = "".join(f"    {line}\n" for line in format_trace(trace(REQUEST, fleet(), POLICY)).splitlines())
     picture = f"![The filters that each of five nodes passes, and where it is rejected]({PICTURE.name})\n"
-    return f"{picture}\n{table()}\n`rmctl plan --trace` prints the same decision as:\n\n{printed}"
+    return f"{picture}\n`rmctl plan --trace` prints the same decision as:\n\n{printed}"
 
 
 def picture() -> str:
@@ -150,10 +145,6 @@ def page(text: str) -> str:
     """Return the page with its generated part replaced."""
     before, _, rest = text.partition(BEGIN)
     return f"{before}{BEGIN}\n{generated()}\n{END}{rest.partition(END)[2]}"
-
-
-def _filter_name(row: Row) -> str:
-    return "passed all" if row.step is None else STEPS[row.step]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The placement diagram and its table match the placer's trace."""
+"""The placement diagram and its page match the placer's trace."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_the_diagram_and_its_page_are_up_to_date():
     assert GENERATOR["page"](page) == page, "python docs/placement_picture.py"
 
 
-def test_every_table_row_appears_in_the_diagram():
+def test_every_node_appears_in_the_diagram():
     diagram = GENERATOR["picture"]()
     assert [row.verdict for row in GENERATOR["rows"]()].count("chosen") == 1
     assert all(row.node in diagram and row.evidence in diagram for row in GENERATOR["rows"]())
