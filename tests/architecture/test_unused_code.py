@@ -15,7 +15,6 @@ PUBLIC = ("rmctl/", "controllers/definitions/sdk/", "controllers/definitions/shi
 """Called by user programs, or loaded by the server in the same way as user files."""
 LOADED_BY_NAME = {
     "agent/containers/runner.py: main",
-    "cli/server/main.py: run",
     "store/cluster/postgres/dialect.py: Dialect",
 }
 CALLED_BY_LIBRARIES = re.compile(
