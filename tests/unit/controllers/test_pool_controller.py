@@ -205,8 +205,10 @@ def test_brake_condition_is_set_and_cleared() -> None:
     silent = [a_node(name, phase="silent") for name in "abc"]
     healthy = [a_node(str(n)) for n in range(7)]
     pool, decision = decide(nodes=[*silent, *healthy])
-    message = "3 of 10 nodes in pool local are not responding: "
+    message = (
+        "3 of 10 nodes in pool local are not responding: "
         "none will be declared lost until some recover. Look for a common cause"
+    )
     assert (condition_of(pool, "RemediationHeld"), decision.requeue_after) == (("True", "MassLoss", message), 60)
     pool, decision = decide(pool, nodes=[*silent[:2], *healthy])
     assert condition_of(pool, "RemediationHeld") == (
