@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from freezegun import freeze_time
 
+from rmctl.cli.commands.apply import _placement_cells
 from rmctl.resources.wire import to_wire
 from tests.support.cli_objects import NOW
 from tests.support.cli_runs import Rmctl
@@ -71,3 +72,9 @@ def test_restart_triggers_a_run_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jo
         api.on(f"PATCH jobs/{job['metadata']['name']}", Response(job))
     result = rmctl("restart", "job/shop/primary/dump", "job/shop/primary/tidy")
     assert result.out == "job/shop/primary/dump triggered\njob/shop/primary/tidy is stopped and was not started\n"
+
+
+def test_a_plan_shows_a_cron_jobs_sentence_whole() -> None:
+    sentence = "runs at 02:00; would fit on node-a now"
+    placement = {"job": "dump/primary/dump", "runTimes": ["2026-12-27T02:00:00Z"], "sentence": sentence}
+    assert _placement_cells(placement)[1:] == ("cron job", sentence)

@@ -109,6 +109,7 @@ def test_unschedulable_job_reports_the_placers_message() -> None:
     assert [(e.type, e.severity, e.message) for e in decision.events] == [
         ("PlacementFailed", "Warning", "is unschedulable: no node in its pool fits")
     ]
+    assert decision.events[0].payload["code"] == "noCapacityInAnyPool"
     assert decision.requeue_after == 30
 
 
