@@ -40,7 +40,7 @@ class Deadline:
 
 
 class Connection(HTTPConnection):
-    """`address` is either the path of a container engine's socket or a (host, port) pair."""
+    """An HTTP connection with a deadline. `address` is a container engine's socket path or a (host, port) pair."""
 
     def __init__(self, address: Path | tuple[str, int], deadline: Deadline) -> None:
         super().__init__(*(("engine", None) if isinstance(address, Path) else address))

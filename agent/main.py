@@ -59,7 +59,7 @@ DATA_DIRECTORY_POLL_SECONDS = 2.0
 DATA_DIRECTORY_MISSING = "its agent's data directory {data} is missing"
 MAX_ORPHANS = 10_000
 MAX_JOB_DIRECTORIES = 10_000
-"""The limit for one Hello. Heartbeats report the remaining directories."""
+"""The maximum number of job directories in one Hello. Heartbeats report the rest."""
 NOT_JOINED = "node {node} has not joined yet and there is no join token: set RM_JOIN_TOKEN=$(rmctl node token {node})"
 
 log = structlog.get_logger()

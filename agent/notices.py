@@ -24,7 +24,7 @@ EC2 = "ec2"
 """Shorthand for the standard EC2 metadata service address."""
 EC2_ADDRESS = "http://169.254.169.254"
 ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
-"""Overrides that address, as it does in AWS's SDKs."""
+"""Overrides the standard address, as it does in the AWS SDKs."""
 POLL_SECONDS = 5.0
 REQUEST_TIMEOUT_SECONDS = 2.0
 TOKEN_TTL_SECONDS = 21_600
@@ -36,7 +36,10 @@ REBALANCE = "/latest/meta-data/events/recommendations/rebalance"
 MAINTENANCE = "/latest/meta-data/events/maintenance/scheduled"
 DISRUPTIVE_EVENTS = ("instance-retirement", "instance-stop", "instance-reboot", "system-reboot")
 MAINTENANCE_LEAD_SECONDS = 3600.0
-"""Events are scheduled days ahead. Draining earlier would leave a paid instance idle, perhaps for a canceled event."""
+"""How long before a maintenance event the node is drained.
+
+Events are scheduled days ahead and may be canceled, so draining earlier would leave a paid instance idle.
+"""
 MAX_BYTES = 16_384
 OK, UNAUTHORIZED, NOT_FOUND = 200, 401, 404
 
@@ -84,7 +87,10 @@ class MetadataService:
         self._token = ""
 
     async def find_notice(self) -> wire.Notice | None:
-        """Return the most urgent notice: spot interruption, maintenance, then rebalance. Raises MetadataUnavailable."""
+        """Return the most urgent notice, or None if there is none. Raises MetadataUnavailable.
+
+        The order of priority is spot interruption, scheduled maintenance, rebalance recommendation.
+        """
         action = await self._get(SPOT)
         if action is not None:
             return wire.Notice(kind="spotInterruption", deadline=_time(SPOT, action, "time"), at=self._now())

@@ -9,9 +9,10 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class AgentSettings:
-    """`server` is `unix:/path` or `host:port`. Capacity is in vCPUs (None to detect it), and memory is in MiB.
+    """The agent's configuration.
 
-    The pool, labels and address take effect only during the join that consumes the token.
+    `server` is `unix:/path` or `host:port`. Capacity is in vCPUs (None to detect it), and memory is in MiB.
+    The pool, labels and address take effect only when the node first joins with its token.
     """
 
     node: str

@@ -13,8 +13,8 @@ FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 def reset_inherited() -> None:
     """Make every child start with default dispositions and an empty mask. Call it before starting a thread.
 
-    An ignored signal stays ignored across exec, but a handled one is reset. A no-op handler therefore keeps the agent
-    immune, as `nohup` intends, without children inheriting that.
+    An ignored signal stays ignored across exec, but a handled signal is reset. With a no-op handler, the agent still
+    ignores the signal, as `nohup` intends, but its children do not.
     """
     for number in signal.valid_signals() - {*RESTORED_BY_SUBPROCESS}:
         if signal.getsignal(number) == signal.SIG_IGN:

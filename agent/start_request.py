@@ -111,7 +111,7 @@ class StartRequest:
 
 
 def directory_name(project: str, job: str) -> str:
-    """Return a job's directory name. It is unique because project and job names contain no other dots."""
+    """Return a job's directory name. It is unique because project names have no dots and job names have exactly two."""
     return job if project == "default" else f"{project}.{job}"
 
 
@@ -264,7 +264,7 @@ class Rejected:
 
 @dataclass(frozen=True)
 class Deferred:
-    """The command was not executed and may be retried. `code` is set if the attempt failed."""
+    """The command was not executed and may be retried. `code` is set if it was attempted and failed."""
 
     detail: str
     retry_after: float

@@ -42,7 +42,7 @@ async def supervised(
 
 
 async def wait_in_thread(wait: Callable[..., T], *arguments: object) -> T:
-    """Run a call that blocks on a job in a thread, abandoning it on cancellation.
+    """Run a blocking call that waits for a job. It runs in its own thread, which is abandoned on cancellation.
 
     This bypasses the shared thread pool, where slow jobs would delay the journal and cause other probes to time out.
     """

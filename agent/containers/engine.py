@@ -104,7 +104,7 @@ class Engine:
         return str(response.get("Version", "")) if isinstance(response, dict) else ""
 
     def is_podman(self) -> bool:
-        """Raises EngineError."""
+        """Return True if the engine is Podman. Raises EngineError."""
         self._deadline.start(self._timeout_seconds)
         try:
             self._negotiate_version()
@@ -154,7 +154,7 @@ class Engine:
             self._request_json("DELETE", f"/volumes/{name}")
 
     def list_images(self) -> tuple[Image, ...]:
-        """Raises EngineError."""
+        """Return the local images. Raises EngineError."""
         images = self._request_json("GET", "/images/json")
         try:
             return tuple(

@@ -112,7 +112,7 @@ class ImageManager:
         self._pulls: dict[str, Pull] = {}
         self._pulled = PulledImages(record)
         self.removable: tuple[str, ...] = ()
-        """References of images that could be removed to free disk space. The server decides whether it needs them."""
+        """References of images that could be removed to free disk space. The server decides which are still needed."""
         self._last_pulled_for: dict[str, str] = {}
         """For each image, the caller that it was last pulled for."""
         self._pull_slots: anyio.Semaphore | None = None
@@ -121,7 +121,7 @@ class ImageManager:
 
     @property
     def references(self) -> tuple[str, ...]:
-        """Each image's tags (or a digest if it is untagged), plus every reference that the server requested it by."""
+        """Each image's tags (or a digest if it is untagged), plus the references used in the server's requests."""
         names = {name for image in self._images for name in image.tags or image.repo_digests[:1]}
         requested = filter(self._is_present, self._requested)
         return tuple(sorted(list(dict.fromkeys((*requested, *sorted(names))))[:MAX_IMAGES]))
@@ -154,7 +154,7 @@ class ImageManager:
         return next((digest for digest in digests if digest != image.digest), image.digest)
 
     async def watch(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """List images periodically until cancelled. Counts as started after the first list or its timeout."""
+        """List images periodically until cancelled. Signals startup once the first listing finishes or times out."""
         self._pull_slots = anyio.Semaphore(MAX_CONCURRENT_PULLS)
         async with anyio.create_task_group() as self._tasks:
             with anyio.move_on_after(INITIAL_LIST_TIMEOUT_SECONDS):

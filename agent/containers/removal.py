@@ -29,7 +29,7 @@ class PulledImages:
         self._times: dict[str, float] = {} if file is None else read_json(file) or {}
 
     def add(self, image: str) -> None:
-        """Record a pull. If the write fails, for example on a full disk, a restarted agent won't remove the image."""
+        """Record a pull. If the write fails (for example, on a full disk), a restarted agent won't remove the image."""
         self._times[image] = self._now()
         self._store()
 

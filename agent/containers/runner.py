@@ -63,9 +63,9 @@ def main(args: list[str]) -> int:
 class Runner:
     """Runs one container.
 
-    In the request, `grace` is the stop grace period in seconds. `started` is a file to write once the container is
-    running, and `reason` a file for the exit cause when the exit code does not convey it. `volumes` maps each volume to
-    create to its labels.
+    In the request, `grace` is the stop grace period in seconds. `started` is the file to write once the container is
+    running. `reason` is the file that receives the exit cause when the exit code does not convey it. `volumes` maps the
+    name of each volume to its labels; missing volumes are created.
 
     The runner tolerates an engine restart, and keeps waiting for as long as it can see the container's processes.
     """
@@ -85,8 +85,8 @@ class Runner:
     def run(self) -> int:
         """Run the container until it exits, and return its exit code. Raises EngineError.
 
-        The shim removes the container afterwards, with `clear`. Removal can be slow, and a running runner must imply a
-        running container.
+        The shim removes the container afterwards, using `clear`. Removal can be slow, and the runner must not outlive
+        its container, or the job would appear to still be running.
         """
         deadline = None
         while True:

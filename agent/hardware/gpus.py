@@ -54,7 +54,7 @@ class GpuMonitor:
     async def watch(self, *, task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Report GPUs until cancelled. Returns immediately if the machine has none.
 
-        The task counts as started after the first report, or after TIMEOUT_SECONDS.
+        Signals startup after the first report, or after TIMEOUT_SECONDS.
         """
         library: Nvml | None = None
         with anyio.move_on_after(TIMEOUT_SECONDS) as timeout:
@@ -206,7 +206,7 @@ class Nvml:
             library.NVML_MEMORY_ERROR_TYPE_UNCORRECTED,
             library.NVML_VOLATILE_ECC,
         )
-        # A GPU with row remapping contains these errors, and reports Xid 95 if containment fails.
+        # A GPU with row remapping isolates these errors, and reports Xid 95 if containment fails.
         return GpuHealth(f"{errors} uncorrected memory errors" if errors and rows is None else "")
 
     def _recovery(self, handle: Any) -> int | None:

@@ -23,7 +23,7 @@ MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 
 def read_inventory(settings: AgentSettings) -> wire.Inventory:
-    """Raises InvalidSettings if the capacity or the devices file is invalid."""
+    """Return the machine's inventory. Raises InvalidSettings if the capacity or the devices file is invalid."""
     cpus = len(os.sched_getaffinity(0))
     capacity = float(cpus) if settings.capacity is None else settings.capacity
     try:

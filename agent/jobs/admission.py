@@ -40,9 +40,9 @@ def admit(
     if request.image and not has_engine:
         raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
     for unit, requested, total, used in (
-        ("vcpu", request.capacity_milli, node.capacity_milli, sum(o.capacity_milli for o in alive)),
-        ("cores", request.cores * 1000, node.cores * 1000, sum(o.cores for o in alive) * 1000),
-        ("MiB", request.memory_mib * 1000, node.memory_mib * 1000, sum(o.memory_mib for o in alive) * 1000),
+        ("vcpu", request.capacity_milli, node.capacity_milli, sum(other.capacity_milli for other in alive)),
+        ("cores", request.cores * 1000, node.cores * 1000, sum(other.cores for other in alive) * 1000),
+        ("MiB", request.memory_mib * 1000, node.memory_mib * 1000, sum(other.memory_mib for other in alive) * 1000),
     ):
         if requested > total - used:
             raise JobRejected(NO_CAPACITY, f"{format_milli(total - used)} of {format_milli(requested)} {unit} free")

@@ -19,7 +19,7 @@ from rmctl.resources.records.exits import NODE_SHUTDOWN
 
 POLL_SECONDS = 0.02
 SHUTDOWN_MARGIN_SECONDS = 15.0
-"""Extra wait after the longest grace period, for shims whose container engine is not responding."""
+"""Extra time to wait after the longest grace period, for shims whose container engine is not responding."""
 
 
 def stop_all(data: Path, *, grace: float = 5.0) -> int:

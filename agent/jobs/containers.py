@@ -138,7 +138,7 @@ def _container_port(request: StartRequest, port: str) -> str:
 
 
 def _binding(port: str, address: str) -> Document:
-    """Engines bind only to IP addresses, so a host name publishes the port on all interfaces."""
+    """Return a port binding. Engines bind only to IP addresses, so a host name maps to all interfaces."""
     try:
         host = str(ipaddress.ip_address(address))
     except ValueError:

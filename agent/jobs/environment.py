@@ -78,9 +78,10 @@ def build(
     socket: str = "",
     node_gpus: Collection[str] = (),
 ) -> dict[str, str]:
-    """Build a job's environment from inherited `agent` variables, the job's own, and rmctl's, which take precedence.
+    """Build a job's environment. Raises InvalidSpec.
 
-    `node_gpus` holds the IDs of all GPUs that the node reports. Raises InvalidSpec.
+    In increasing order of precedence, it consists of variables inherited from the agent's environment (`agent`), the
+    job's variables, and those set by rmctl. `node_gpus` holds the IDs of all GPUs that the node reports.
     """
     inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
     for field, variables in (("env", request.env), ("secretEnv", secrets)):

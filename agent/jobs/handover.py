@@ -61,7 +61,8 @@ log = structlog.get_logger()
 class HandoverProgress:
     """An instance's handover state, persisted in the instance directory.
 
-    `over` is the latest move known to have finished. `paused_by` is the move that is pausing the output, or 0.
+    `over` is the number of the latest move known to have finished. `paused_by` is the number of the move that is
+    pausing the output, or 0 if the output is not paused.
     """
 
     over: int = 0
@@ -73,7 +74,7 @@ class HandoverProgress:
     ready: str | None = None
     """The payload that this instance sends to the source. None until it is ready to take over."""
     start_at: str | None = None
-    """The position at which this instance starts its output. None until the source has stopped there."""
+    """The position at which this instance starts its output. None until the source has paused."""
     took_over: bool = False
 
     def instruction(self, *, takes_over: bool) -> Document:
@@ -106,7 +107,10 @@ class InvalidLine(Exception):
 
 
 def parse_response(line: bytes | None, expected: str) -> str:
-    """Parse a response of the expected type and return its string. None is an oversized line. Raises InvalidLine."""
+    """Parse a response of the expected type and return its payload or position, if any. Raises InvalidLine.
+
+    `line` is None if the job sent an oversized line.
+    """
     if line is None:
         raise InvalidLine(f"the line is longer than {MAX_LINE_BYTES} bytes")
     try:
@@ -211,7 +215,7 @@ class Handover:
         self._takes_over = takes_over
         self._in_container = in_container
         self._directories = (path.parent, path.parent.parent) if in_container else (path.parent,)
-        """The socket's own directory, followed by the directory for all sockets if that is different."""
+        """The directory that contains the socket, followed by the shared socket directory if that is different."""
         self._response_timeout_seconds = response_timeout_seconds
         self.progress = HandoverProgress(**(directory.handover() or {}))
         self._server: asyncio.Server | None = None
@@ -231,7 +235,7 @@ class Handover:
                 ensure_private_directory(self._directories[-1])
                 self._path.parent.mkdir(exist_ok=True)
                 self._server = await asyncio.start_unix_server(self._serve_connection, self._path)
-                if self._in_container:  # may run as another user; the parent directory restricts access
+                if self._in_container:  # the job may run as another user; the parent directory limits access
                     self._path.parent.chmod(0o755)
                     self._path.chmod(0o666)
             except OSError as error:

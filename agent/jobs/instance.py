@@ -108,7 +108,7 @@ class JobInstance:
         self.watched = False
         """True if a task has been started to call `run`."""
         self.exit_requested = False
-        """True if a restored server has requested the exit, which was acknowledged only before the restore."""
+        """True if a server restored from a backup needs the exit resent, having lost its record of it."""
         self.owner = "" if (directory.path / DISOWNED_FILE).exists() else request.job_uid
         """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
         self._inconclusive = ""
@@ -121,7 +121,7 @@ class JobInstance:
         self.owner = ""
 
     def pin(self, pinning: Pinning) -> None:
-        """Set the instance's CPUs. Probes and `exec` commands use them too, which a container enforces on its own."""
+        """Set the instance's CPUs. Probes and `exec` commands are pinned too; in a container, the engine does that."""
         self.pinning = pinning
         self.facts = replace(self.facts, cpus=pinning.cpu_list or None, unpinned_reason=pinning.unpinned_reason or None)
         if pinning.cpus and not self.request.image:
@@ -227,7 +227,8 @@ class JobInstance:
     async def _report_early_exit(self) -> None:
         """Withdraw readiness as soon as the main process exits, rather than after the shim has cleaned up.
 
-        A reload succeeds if the job is still ready shortly afterwards. Only signalled jobs use a descriptor for this.
+        A reload succeeds if the job is still ready shortly afterwards. To save file descriptors, only jobs that have
+        been sent a signal are watched this way.
         """
         job = self.directory.job()
         handle = None if job is None else _pidfd(job.pid, job.start_time)
@@ -370,7 +371,10 @@ class JobInstance:
             await self.change(ready=ready, not_ready_detail=detail)
 
     async def _is_running(self) -> bool:
-        """Return True if the job is known to be running. Age and probes do not prove it, since the shim outlives it."""
+        """Return True if the job is known to be running.
+
+        The job's age and probe results do not prove this, because the shim outlives the job.
+        """
         if self._engine is not None:
             try:
                 state = await self._engine.call(lambda engine: engine.find_container(self.request.instance))

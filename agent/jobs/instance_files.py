@@ -19,7 +19,7 @@ from rmctl.agent.start_request import JobFile, StartRequest
 
 
 class InstanceFiles:
-    """`data` is the agent's data directory, and `jobs` is the parent of the job directories."""
+    """Manages instance files. `data` is the agent's data directory, and `jobs` contains the job directories."""
 
     def __init__(self, data: Path, jobs: Path, address: str, images: ImageManager) -> None:
         self._jobs = jobs

@@ -7,7 +7,7 @@ from rmctl.agent.start_request import StartRequest
 
 
 class InstanceTable:
-    """Must only be modified from the event loop.
+    """The instances on this node. Must only be modified from the event loop.
 
     A job's directory and volumes are named after the job, and names can be reused, so the instances record which job
     owns that data. The latest instance is retained until its job's data has been removed.

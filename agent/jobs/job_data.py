@@ -33,14 +33,17 @@ log = structlog.get_logger()
 
 
 class JobData:
-    """`data` is the agent's data directory. Jobs are identified by their directory names."""
+    """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names."""
 
     def __init__(self, data: Path, images: ImageManager) -> None:
         self._jobs = data / "jobs"
         self._deleted_volumes = data / "deleted-volumes"
         self._images = images
         self._unreleased: dict[str, bool] = {}
-        """Maps deleted jobs whose data still uses their name to `has_volumes`. A restarted agent re-reports them."""
+        """The `has_volumes` flag of each deleted job whose data still occupies its name.
+
+        This is not persisted, because a restarted agent reports these jobs again.
+        """
         self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
         self._purging = anyio.Lock()
 

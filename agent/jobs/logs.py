@@ -65,7 +65,8 @@ class InstanceLog:
 class LogChunk:
     """A chunk of output. `position` is where the next chunk starts, and `at_end` is True if there is no more yet.
 
-    `removed` counts requested bytes before this chunk that are no longer stored. After a gap, `data` starts on a line.
+    `removed` is the number of requested bytes before this chunk that are no longer stored. After such a gap, `data`
+    starts at the beginning of a line.
     """
 
     data: bytes
@@ -126,8 +127,9 @@ def read(
     last_bytes: int | None = None,
     timestamps: bool = False,
 ) -> LogChunk:
-    """Read a chunk from `position`, or else from `since`, the last lines or bytes, or the beginning.
+    """Read a chunk, starting at `position` if given.
 
+    Without a position, use `last_lines`, `last_bytes` or `since`, in that order of precedence, or read from the start.
     `files` must belong to a single instance. Raises ValueError if `position` is malformed.
     """
     if not files:
@@ -162,7 +164,10 @@ def read(
 
 
 def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) -> bytes:
-    """Prefix each line that starts in `data`, read at `offset`, with a timestamp that may be up to a second early."""
+    """Prefix each line that starts in `data` with a timestamp, which may be up to a second early.
+
+    `offset` is the position of `data` in the file.
+    """
     if not data:
         return data
     marks, parts = [(0, file.began), *_times(file)], []
@@ -206,7 +211,10 @@ def _find_time(files: list[LogFile], since: float) -> tuple[int, int]:
 
 
 def _offset_at(file: LogFile, since: float) -> int:
-    """Output between two time marks was written within a second of the first, regardless of when the second is."""
+    """Return the offset of the first time mark whose output may have been written at or after `since`.
+
+    All output between two marks was written within one second of the earlier mark.
+    """
     return next((offset for offset, at in _times(file) if at > since - TIME_MARK_INTERVAL_SECONDS), file.bytes)
 
 

@@ -17,8 +17,9 @@ SCAN_SECONDS = 0.05
 
 
 def find_instances() -> dict[str, int | None]:
-    """Map every instance that this user is running on the machine, under any agent, to its shim's PID or None.
+    """Map each running instance to its shim's PID, or to None if it has no shim.
 
+    This covers all of this user's instances on the machine, whichever agent started them.
     A job that clears its environment can only be found through its shim.
     """
     instances: dict[str, int | None] = {}

@@ -36,7 +36,7 @@ class Pinning:
 
 
 def assign(cores: int, offered_cores: int, allowed: Sequence[Cpu], taken: Collection[int]) -> Pinning:
-    """Choose CPUs from `allowed` that other instances have not `taken`. `offered_cores` is the node's total.
+    """Choose `cores` CPUs that are in `allowed` but not in `taken`. `offered_cores` is the node's total core count.
 
     An overcommitted node pins nothing, because the start order would otherwise decide which jobs are pinned.
     """
@@ -50,8 +50,9 @@ def assign(cores: int, offered_cores: int, allowed: Sequence[Cpu], taken: Collec
 
 
 def _best_fit(cpus: Sequence[Cpu], count: int, levels: Sequence[Callable[[Cpu], str]]) -> list[Cpu]:
-    """At each level, use the smallest group with enough CPUs, or else all of the largest group. Lower IDs win ties.
+    """Choose `count` CPUs by best fit, one topology level at a time. Lower IDs win ties.
 
+    At each level, use the smallest group with enough CPUs. If there is none, take the whole largest group and repeat.
     This keeps a job on few NUMA nodes and physical cores, and leaves whole ones free for later jobs.
     """
     if not levels:
@@ -70,7 +71,7 @@ def _best_fit(cpus: Sequence[Cpu], count: int, levels: Sequence[Callable[[Cpu], 
 
 
 def save(directory: InstanceDirectory, pinning: Pinning) -> None:
-    """Raises OSError."""
+    """Persist an instance's pinning. Raises OSError."""
     replace_json(directory.path / FILE, asdict(pinning))
 
 

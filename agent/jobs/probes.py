@@ -29,7 +29,7 @@ PROBE_TIMEOUT_SECONDS = 5.0
 KILL_WAIT_SECONDS = 0.05
 """How long to wait for a probe's killed processes to exit before searching for any that left its session."""
 KILL_ATTEMPTS = 20
-"""The search is repeated because it misses a process during exec. One that clears its environment is never found."""
+"""The search is retried because it can miss a process during exec. It never finds one that clears its environment."""
 DEFAULT_READY_DELAY_SECONDS = 1.0
 """A job without a readiness probe becomes ready after this long."""
 STARTUP_PROBE_INTERVAL_SECONDS = 1.0
@@ -46,7 +46,7 @@ class Inconclusive:
 
 
 ProbeResult = str | Inconclusive | None
-"""None on success; a string is the reason why the job failed the probe."""
+"""None on success, Inconclusive if the probe could not run, or else a string explaining why the job failed it."""
 
 
 @dataclass(frozen=True)

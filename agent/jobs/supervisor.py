@@ -382,7 +382,7 @@ class Supervisor:
         """Prepare the next Hello for a server that was restored from a backup. Raises OSError.
 
         The `expected` instances are listed even if their exits were acknowledged. `lost_jobs` holds the UIDs of jobs
-        that were created after the backup and never deleted, so their data must still be there if they are reapplied.
+        that were created after the backup and never deleted. Their data is kept, in case those jobs are reapplied.
         """
         for instance in filter(None, map(self._table.find, expected)):
             instance.exit_requested = True
@@ -422,7 +422,7 @@ class Supervisor:
             if request.takes_over and not has_socket:
                 return Deferred("cannot open this instance's socket: see the agent's log", RETRY_SECONDS)
             if not has_socket:
-                env = {name: runner_input for name, runner_input in env.items() if name != "RM_JOB_SOCKET"}
+                env = {name: value for name, value in env.items() if name != "RM_JOB_SOCKET"}
             fence = self.fence if request.on_disconnect == "stop" else None
             runner_input, group = "", ""
             mounts = await self._files.write(request, directory, prepared.files)

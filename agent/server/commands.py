@@ -63,8 +63,8 @@ class CommandExecutor:
         Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
         numbered, so their order does not matter. Pull and ReadOutput are idempotent and are not journaled.
 
-        `is_connected` returns whether the command's stream is still open. If it is not, nothing is started, because a
-        newer Hello may already have reported the instance as missing.
+        `is_connected` returns True if the command's stream is still open. Once it has closed, no instance is started,
+        because a newer Hello may already have reported the instance as missing.
         """
         if command.WhichOneof("action") == "exec":
             return await self._exec(command)

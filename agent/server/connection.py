@@ -24,11 +24,11 @@ from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 
 INITIAL_DELAY_SECONDS = 0.5
 FAST_RETRIES = 8
-"""The number of fast retries after the first attempt. Together they cover the restart of a large server."""
+"""The number of fast retries after the first attempt. They last long enough for a large server to restart."""
 RETRY_INTERVAL_SECONDS = 9.0
 """The retry interval while the server is down. Agents spread their attempts across it."""
 IDLE_WAIT_SECONDS = 5.0
-"""How long a Hello waits for running commands. Instances whose commands take longer are reported as starting."""
+"""How long to wait for running commands before a Hello. If a start takes longer, it is reported as starting."""
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 SOCKET_PATH_BYTES = 107
 OPTIONS = (
@@ -55,7 +55,7 @@ WelcomeCallback = Callable[[wire.Welcome], None]
 
 
 class Target(NamedTuple):
-    """`name` is the gRPC address. `host` and `port` are set if the connection uses TLS."""
+    """A server address. `name` is the gRPC target; `host` and `port` are set if the connection uses TLS."""
 
     name: str
     host: str = ""
@@ -122,7 +122,7 @@ class ServerConnection:
                 await sleep(self._next_server())
 
     def _next_server(self) -> float:
-        """Switch to the next server and return the delay in seconds, which is short until all have been tried."""
+        """Switch to the next server and return the delay in seconds, which stays short until all have been tried."""
         self._targets.rotate()
         self._untried -= 1
         if self._untried:
@@ -200,8 +200,8 @@ def retry_interval_seconds(fence_seconds: float) -> float:
 def reconnect_delays(draw: Callable[[float, float], float], within: float = RETRY_INTERVAL_SECONDS) -> Iterator[float]:
     """Yield the delay before each connection attempt, forever. `draw` returns a random number within a range.
 
-    The first delays are short, because the server may just be restarting. The next is uniformly distributed over
-    `within`, so that a thousand agents do not reconnect at the same time.
+    The first few delays are short, because the server may just be restarting. The next delay is uniformly distributed
+    between 0 and `within` seconds, so that a large fleet of agents does not reconnect at the same time.
     """
     yield draw(0, INITIAL_DELAY_SECONDS)
     for _ in range(FAST_RETRIES):

@@ -16,7 +16,7 @@ log = structlog.get_logger()
 
 
 class EpochFile:
-    """The file is reread for every connection, so deleting it takes effect without a restart."""
+    """The stored epoch. The file is reread for every connection, so deleting it takes effect without a restart."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -100,7 +100,7 @@ def fetch_certificate_chain(host: str, port: int) -> list[bytes]:
 
 
 def _chain(tls: Any) -> list[bytes]:
-    """`get_unverified_chain` is private before Python 3.13."""
+    """Return the peer's certificate chain in DER. `get_unverified_chain` is private before Python 3.13."""
     if hasattr(tls, "get_unverified_chain"):
         return list(tls.get_unverified_chain())
     return [certificate.public_bytes(DER) for certificate in tls._sslobj.get_unverified_chain()]  # noqa: SLF001

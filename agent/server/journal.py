@@ -42,7 +42,10 @@ class Entry:
 
 
 class Journal:
-    """The journal file and its in-memory state. `last_report` is the latest report's sequence number, starting at 1."""
+    """The journal file and its in-memory state.
+
+    `last_report` is the sequence number of the latest report. Reports are numbered from 1.
+    """
 
     def __init__(
         self, path: Path, *, max_commands: int = RETAINED_COMMANDS, compact_bytes: int = COMPACT_BYTES

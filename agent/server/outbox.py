@@ -37,7 +37,7 @@ class Outbox:
         self._added = anyio.Event()
 
     async def report(self, facts: Instance) -> None:
-        """Journal and send a report. It is sent even on a full disk, since the next Hello repeats its content."""
+        """Journal and send a report. If the disk is full, send it anyway, since the next Hello repeats its content."""
         body = {"effect": self._journal.start_of(facts.id), "instance": asdict(facts)}
         async with self._numbering:
             try:
@@ -66,7 +66,10 @@ class Outbox:
             self._notice = None
 
     def rewind(self, stored: int) -> None:
-        """Reset after a reconnect: resend the notice and the reports after `stored`, and discard results and tails."""
+        """Reset after a reconnect: discard results and tails, and resend the notice and any unstored reports.
+
+        `stored` is the sequence number of the last report that the server has stored.
+        """
         self._sent = stored
         self._notice_sent = False
         self._results.clear()
@@ -74,7 +77,7 @@ class Outbox:
         self._notify()
 
     def take(self) -> Iterator[wire.Up]:
-        """Yield the pending messages in order: the notice, log tails, reports, then the results that depend on them."""
+        """Yield the pending messages: the notice, log tails, reports, and finally results, which depend on reports."""
         if self._notice is not None and not self._notice_sent:
             self._notice_sent = True
             yield wire.Up(notice=self._notice)

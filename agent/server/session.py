@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 WELCOME_TIMEOUT_SECONDS = 10.0
 MAX_MISSED_HEARTBEATS = 3
 TICKS_PER_INTERVAL = 5
-"""The number of points in each interval at which a fleet's heartbeats are aligned."""
+"""The number of wall-clock ticks per heartbeat interval. All agents align their heartbeats to these ticks."""
 DIRECTORY_CHECK_SECONDS = 60.0
 """How often the agent checks with the server that the jobs with data on this node still exist."""
 DIRECTORIES_PER_HEARTBEAT = 200
@@ -72,7 +72,10 @@ class Session:
         self._heartbeats = Heartbeats(boottime())
         self._reported_images = tuple(hello.inventory.images)
         self._notice: tuple[int, wire.Notice] | None = None
-        """The last notice sent, and the number of the next heartbeat. That heartbeat's ack also covers the notice."""
+        """The sequence number of the heartbeat that follows the last notice sent, and that notice.
+
+        Acknowledging the heartbeat also acknowledges the notice.
+        """
         self._closed = False
         self._unchecked: list[wire.JobFolder] = []
         self._check_at = boottime() + DIRECTORY_CHECK_SECONDS
@@ -100,7 +103,7 @@ class Session:
             call.cancel()
 
     async def _send_until_closed(self, call: Call) -> None:
-        """Send messages, ignoring call errors, because the reader raises them too."""
+        """Send messages until the call ends. Call errors are ignored here, because the receive loop raises them too."""
         try:
             await self._send(call.write)
         except InvalidStateError:
@@ -262,7 +265,8 @@ def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:
 def until_heartbeat(interval: float, now: float) -> float:
     """Return the seconds until the next heartbeat: the interval, shortened to align with a wall-clock tick.
 
-    Nodes with synchronized clocks then send in bursts. A wakeup costs the server more than handling a heartbeat does.
+    Nodes with synchronized clocks therefore send heartbeats in bursts, which reduces server wakeups. A wakeup costs
+    the server more than handling a heartbeat does.
     """
     tick = interval / TICKS_PER_INTERVAL
     return interval - now % tick if tick else 0.0

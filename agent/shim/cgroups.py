@@ -34,7 +34,7 @@ def delegated_root(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -
 
 
 def create(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str:
-    """Create an instance's cgroup. Return an empty string on failure, in which case it runs without limits."""
+    """Create an instance's cgroup and return its path, or an empty string if the job will run without a cgroup."""
     if not root or not (memory_mib or cpu_list):
         return ""
     path = os.path.join(root, f"job-{instance}")
@@ -97,7 +97,7 @@ def remove(path: str) -> None:
 
 
 def _write(path: str, name: str, text: str) -> None:
-    """The kernel requires the whole value in a single write."""
+    """Write a cgroup control file. The kernel requires the whole value in a single write."""
     handle = os.open(os.path.join(path, name), os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.write(handle, text.encode())

@@ -44,7 +44,7 @@ class Child:
         os.set_blocking(self.output, False)
 
     def start(self) -> tuple[int, str] | None:
-        """Fork, record the job, then let it run. Return None on success, or the errno and message on failure."""
+        """Fork, write job.json, then let the child exec. Return None on success, or (errno, message) on failure."""
         gate, gate_end = os.pipe2(os.O_CLOEXEC)
         failure, failure_end = os.pipe2(os.O_CLOEXEC)
         self.pid = os.fork()

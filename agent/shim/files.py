@@ -94,7 +94,7 @@ def write_fence(path: str | os.PathLike[str], deadline: float) -> None:
 
 
 def read_fence(path: str | os.PathLike[str]) -> float:
-    """Return the deadline, or 0 (already expired) if there is none. A torn read returns the earlier value."""
+    """Return the deadline, or 0 (already expired) if there is none. A torn read returns the earlier deadline."""
     try:
         with open(path, "rb") as file:
             return float(min(FENCE.unpack(file.read(FENCE.size))))

@@ -189,7 +189,10 @@ class JobMonitor:
             self._child.kill_at = now + SCAN_SECONDS
 
     def _handle_signals(self) -> None:
-        """At shutdown the job receives its own SIGTERM, and may exit before the shim has handled its signal."""
+        """Handle pending signals, reading the stop request before reaping the job.
+
+        At machine shutdown the job also receives SIGTERM directly, and may exit before the shim handles the signal.
+        """
         running = self._child.status is None
         with suppress(BlockingIOError):
             while received := os.read(self._wakeup_fd, 4096):

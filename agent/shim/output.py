@@ -3,8 +3,8 @@
 All instances of a job on a node share one log directory:
 
     000017.log     output, with secrets masked
-    000017.times   a JSON header with the writing instance and its byte count before this file, followed by lines
-                   that each hold an offset and the time at which it was reached
+    000017.times   a JSON header that identifies the instance and how many bytes it wrote before this file, followed
+                   by one line per time mark: a byte offset and the time at which the output reached it
 
 The instance directory has links to the two most recent files, `log` and `log.1`. Version 0.1 shims wrote only these two
 files. Like every module that the shim imports, this one uses only the standard library.
@@ -25,7 +25,7 @@ MAX_FILE_BYTES = 8 * 1024 * 1024
 MIN_FILES = 4
 """A job's log is split into at least this many files, however small its size limit is."""
 LINE_RESERVE_DIVISOR = 8
-"""A file is rotated at the first line break in its last eighth. Only longer lines are split, at the size limit."""
+"""A file is rotated at the first line break in its last eighth. A line is split only if it reaches the size limit."""
 TAIL_BYTES = 64 * 1024
 CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
 TIME_MARK_INTERVAL_SECONDS = 1.0
@@ -195,7 +195,7 @@ def change_marker(directory: str | os.PathLike[str]) -> tuple[int, int, int]:
 
 
 def read_tail(directory: str | os.PathLike[str], more_bytes: int = 0) -> Tail:
-    """Return the last TAIL_BYTES of output, preceded by `more_bytes` that the caller is expected to trim.
+    """Return the last TAIL_BYTES of output, preceded by up to `more_bytes` extra bytes for the caller to trim.
 
     If the log is rotated concurrently, the older part is missing until the next call.
     """

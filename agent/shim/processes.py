@@ -88,7 +88,7 @@ def has_marker(pid: int, mark: bytes) -> bool:
 def find_job_processes(mark: bytes, *, session: int | None = None, root: int | None = None) -> list[int]:
     """Return a job's running processes: those that have its marker, are in its session, or descend from `root`.
 
-    `root` is the job's shim. Neither it nor the calling process is included.
+    `root` is the PID of the job's shim. The result excludes both the shim and the calling process.
     """
     processes = {int(name): process for name in os.listdir("/proc") if name.isdigit() and (process := stat(int(name)))}
     return [
