@@ -50,7 +50,10 @@ class Authority:
         renew_days: float = RENEW_DAYS,
         share: Callable[[str], str] = str,
     ) -> None:
-        """`share` is called with the local CA, and returns the CA shared by all servers that use the same store."""
+        """Load or create the CA.
+
+        `share` takes the local CA's PEM and returns the PEM of the CA shared by all servers that use the same store.
+        """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory
         self._renew_days = renew_days

@@ -55,7 +55,10 @@ class SharedWrites(Batcher[tuple[T, asyncio.Future[R]]]):
         self._write = write
 
     def store(self, value: T) -> Awaitable[R]:
-        """Queue a value and await its durable result. It is dropped if the caller is cancelled before the write."""
+        """Queue a value and return an awaitable for its result, which is available once the write is durable.
+
+        The value is dropped if the caller is cancelled before the write starts.
+        """
         future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self.add((value, future))
         return future

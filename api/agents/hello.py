@@ -31,7 +31,7 @@ DRIVER_KIND_PREFIX = "rmctl/driver-kind."
 REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
 """Each Hello replaces the labels with these prefixes."""
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
-"""Delays the reconcile of a node that reconnects unchanged, so that a restarted server welcomes all agents first."""
+"""How long to delay reconciling a node that reconnects unchanged, so a restarted server can accept all agents first."""
 ADDRESS_UNCHANGED = (
     "the agent reports the address {}, but the node keeps the address that it joined with, {}; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
@@ -146,7 +146,10 @@ def accept_hello(
 
 
 def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch) -> None:
-    """Record a mismatch. The caller may be unauthenticated, so skip connected nodes and write only once per outage."""
+    """Record that the agent's epoch does not match this database.
+
+    The agent may be unauthenticated, so connected nodes are skipped and each outage causes only one write.
+    """
     if facts is not None and not facts.connected and facts.mismatch not in (mismatch, "StaleDatabase"):
         nodes.put_facts(tx, replace(facts, mismatch=mismatch))
         queue.enqueue(tx, Ref("node", facts.node))

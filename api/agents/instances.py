@@ -11,7 +11,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 START_RESULT_WAIT_SECONDS = 0.5
-"""How long a report delays its job's reconcile, so that one reconcile also sees the start result that follows it."""
+"""How long to delay a job's reconcile after a report, so that the same reconcile also sees the start result."""
 RANK = {state: rank for rank, state in enumerate(("prepared", "starting", "running", "ready", "stopping", "exited"))}
 
 
@@ -22,14 +22,14 @@ class Ownership(NamedTuple):
     ours: bool
     """True if the node may report on the instance: it is stored on that node, or its job has an allocation there.
 
-    A start command sent to the node also counts, because the job may release its capacity before the first report.
+    A start command sent to the node also counts, because the allocation may be released before the first report.
     """
     claimed: bool
     """True if the instance has an allocation on the node."""
 
 
 def check_ownership(tx: Tx, node: str, uid: str, instance: str) -> Ownership:
-    known = next((i for i in nodes.list_instances(tx, uid=uid) if i.id == instance), None)
+    known = next((stored for stored in nodes.list_instances(tx, uid=uid) if stored.id == instance), None)
     claims = [claim for claim in ledger.list_allocations(tx, uid=uid) if claim.node == node]
     ours = bool(claims) or _has_start_command(tx, node, uid, instance) if known is None else known.node == node
     return Ownership(known, ours, any(claim.instance == instance for claim in claims))

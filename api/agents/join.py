@@ -20,7 +20,10 @@ INVALID_CREDENTIAL = "the node's credential or join token is not valid"
 
 @dataclass(frozen=True)
 class Identified:
-    """`joined` is True if the node has just joined. `credential` is newly generated if the agent did not supply one."""
+    """An authenticated node. `joined` is True if it has just joined.
+
+    `credential` holds a newly generated credential if the agent did not supply one.
+    """
 
     joined: bool
     credential: str = ""

@@ -79,7 +79,7 @@ class Hello:
     report_seq: int = 0
     kept: tuple[JobDirectory, ...] = ()
     orphans: frozenset[str] = frozenset()
-    """IDs of instances running on the machine without a directory in this agent. Some may belong to other nodes."""
+    """IDs of instances running on the machine that this agent has no directory for. Some may belong to other nodes."""
     uptime: float = 0.0
     """Seconds since the machine booted. Older agents send 0."""
     epoch: Epoch | None = None
@@ -227,7 +227,7 @@ def _output(message: wire.Output) -> Document:
 
 
 def stop_stray(instance: str) -> StopJob:
-    """Return a command to stop an unwanted instance that no effect will stop. It is safe to send more than once."""
+    """Return a stop command for an unwanted instance that has no stop effect. It is safe to send more than once."""
     return StopJob(f"stray:{instance}", "stray", instance)
 
 

@@ -1,4 +1,4 @@
-"""Compatibility with older agents: sets variables that they lack, and retries rejected starts after an upgrade."""
+"""Supports older agents by setting the job variables they omit, and retrying rejected starts after an upgrade."""
 
 from __future__ import annotations
 
@@ -40,11 +40,14 @@ def _for_first_release(command: Command) -> wire.Command:
 
 
 def _missing_variables(start: StartJob) -> dict[str, str]:
-    """Return no variables unless needed: behind the wrapper, a missing program is a crash, not a rejected start."""
+    """Return the variables for the wrapper shell to set, or an empty dict if the job does not need them.
+
+    The wrapper is avoided where possible, because it turns a missing program into a crash instead of a rejected start.
+    """
     spec = start.spec
     if spec.image is not None or not spec.command:
         return {}
-    # The first replica's spec has no sign of `count`, except that replicas are non-essential by default.
+    # The first replica's spec does not include `count`. The only hint is that replicas are non-essential by default.
     replica = spec.member > 1 or not spec.requirements.essential
     referenced = any(name in argument for argument in spec.command for name in (MEMBER, PORT))
     if not (replica or referenced or start.run_time):
@@ -60,7 +63,7 @@ def retry_refused_jobs(tx: Tx, hello: Hello, before: NodeFacts | None) -> None:
         return
     for uid in effects.owners_of_lacking_starts(tx, hello.node, tx.now - REFUSAL_SECONDS):
         job = resources.by_uid(tx, uid)
-        # Writing the status would mark a new generation as observed. The controller resets it anyway.
+        # Writing the status would mark a new generation as observed. The controller clears its rejections anyway.
         if job is None or job.status.observed_generation != job.generation:
             continue
         others = tuple(refusal for refusal in job.status.refusals if refusal.node != hello.node)

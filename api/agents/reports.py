@@ -108,8 +108,8 @@ class AgentFacts:
     def report_all(self, reports: Sequence[Report]) -> list[ReportResult]:
         """Store instance changes in one write, ignoring sequence numbers that are already stored.
 
-        A node's reports are stored all or nothing, because it never resends a report that precedes the last stored
-        one. Other nodes are not affected by a failure.
+        Each node's reports are stored atomically, because a node never resends a report that precedes the last stored
+        report. A failure for one node does not affect the others.
         """
         indexes_by_node: dict[str, list[int]] = {}
         for index, report in enumerate(reports):
@@ -148,7 +148,10 @@ class AgentFacts:
         self._store.write(lambda tx: _store_images(tx, node, references))
 
     def find_unneeded_images(self, references: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the references, or bare digests, that no job or template uses. Templates cover spare warming."""
+        """Return the references and bare digests that no job or template uses.
+
+        Templates are included because their images are pre-pulled on spare nodes.
+        """
         with self._store.read() as tx:
             needed = {image for template in resources.list_all(tx, "template") for image in template.spec.all_images}
             for job in resources.list_all(tx, "job"):
@@ -265,7 +268,7 @@ def _enqueue_node(tx: Tx, node: str) -> None:
 
 
 class DuplicateAgents:
-    """Detects two agents sharing a node's credential, because their streams keep replacing each other."""
+    """Detects two agents that share a node's credential, by noticing that their streams keep replacing each other."""
 
     def __init__(self) -> None:
         self._open: set[str] = set()

@@ -165,7 +165,7 @@ class AgentService:
     ) -> None:
         """Listen on addresses such as `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`, and set `ports`.
 
-        `others` are additional services to serve on the same addresses. Raises AddressRefused.
+        `others` are additional services to serve on the same addresses. Raises InvalidListenAddress.
         """
         targets = [target(address) for address in addresses]
         if credentials is None and any(tls for _, tls in targets):
@@ -362,7 +362,7 @@ class AgentService:
 
 
 def target(address: str) -> tuple[str, bool]:
-    """Return the gRPC URI to bind and whether it requires TLS. Raises AddressRefused."""
+    """Return the gRPC URI to bind and whether it requires TLS. Raises InvalidListenAddress."""
     if not address.startswith("unix:"):
         parsed = listener(address)
         return parsed.address, parsed.tls
@@ -407,7 +407,7 @@ async def store_reports(
 ) -> None:
     """Store reports in one write, then acknowledge each stream once.
 
-    A node resends only the reports after its last stored one, so nothing may be stored after a failure.
+    A node resends only the reports after its last stored report, so once one fails, later ones must not be stored.
     """
     batch = [(report, stream) for report, stream in reports if not stream.failed]
     for report, stream in reports:
@@ -479,7 +479,7 @@ class _Stream:
             self.put(wire.Down(ack=wire.Ack(seq=self._stored)))
 
     def after_reports(self, call: Callable[[], None]) -> None:
-        """Call `call` once all reports received so far have been stored."""
+        """Run the callback once all reports received so far have been stored."""
         if self._received > self._done:
             self._callbacks.append((self._received, call))
         else:

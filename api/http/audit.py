@@ -1,4 +1,4 @@
-"""The audit log: records denied requests, and records every write in the write's own transaction."""
+"""The audit log, which records denied requests and records each write in the same transaction as the write."""
 
 from __future__ import annotations
 

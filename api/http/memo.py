@@ -1,4 +1,4 @@
-"""Caches expensive results from a dry run, so that the real write holds the writer only briefly."""
+"""Caches expensive results from a dry run, so that the real write blocks the store's writer only briefly."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ async def parse(data: bytes, media: str = JSON) -> Any:
 
 
 async def parse_with(read: Callable[[bytes], T], data: bytes) -> T:
-    """Parse `data` with `read`. Large bodies are parsed serially in a thread, as the event loop also serves agents."""
+    """Parse `data` with `read`. Large bodies are parsed one at a time in a thread, to avoid delaying agent traffic."""
     if len(data) <= MAX_INLINE_BYTES:
         return read(data)
     return await asyncio.get_running_loop().run_in_executor(_parser, read, data)

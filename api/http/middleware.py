@@ -38,7 +38,7 @@ PROXY = b"rmctl-door"
 OWNER = Caller("owner")
 """The caller on a Unix socket that provides no peer credentials."""
 STRICT_CLIENT = (b"user-agent", b"rmctl/0.1.0")
-"""This client rejects a server with a different minor version, even though the API is still compatible with it."""
+"""This client version rejects servers with a different minor version, even though the API is still compatible."""
 PLURAL_IN_PATH = re.compile(r"^(/apis/rmctl/v1/(?:namespaces/[^/]+/)?)([a-z-]+)(?=/|$)")
 KIND_IN_QUERY = re.compile(r"((?:^|&)for=)([a-z-]+)(?=/|%2[Ff])")
 log = structlog.get_logger("rmctl.http")
@@ -51,7 +51,8 @@ class AuthMiddleware:
     certificate, or a web UI session cookie. Routes read the caller from `request.state.caller`. Unauthenticated
     requests get a 401, except on public paths.
 
-    Unexpected errors are converted to a 500 here so that they are counted. Starlette would handle them further out.
+    Unexpected errors are converted to a 500 here so that the metrics count them. Starlette's own handler runs outside
+    this middleware.
     """
 
     def __init__(
@@ -202,8 +203,8 @@ class RevocableStream:
         message = asyncio.ensure_future(self._receive())
         try:
             while True:
-                next_check_at = self._last_checked_at + self._interval - asyncio.get_running_loop().time()
-                await asyncio.wait({message}, timeout=max(0.0, next_check_at))
+                seconds_until_check = self._last_checked_at + self._interval - asyncio.get_running_loop().time()
+                await asyncio.wait({message}, timeout=max(0.0, seconds_until_check))
                 if message.done():
                     return message.result()
                 if not await self._is_authorized() and self.started:

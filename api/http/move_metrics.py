@@ -69,6 +69,6 @@ def finished(notifications: Sequence[object]) -> Iterator[Migration]:
 
 
 def duration(migration: Migration) -> float:
-    """Return the seconds from the start of the first phase to the start of the final one."""
+    """Return the seconds between the start of the first phase and the start of the last phase."""
     phases = migration.status.phases
     return phases[-1].started_at - phases[0].started_at if phases else 0.0

@@ -1,4 +1,4 @@
-"""Notices that the server is paused, or that bundles are queued behind a large apply.
+"""Notices that tell users the server is paused, or that bundles are queued behind a large apply.
 
 They appear in Warning response headers, in `rmctl why` and in the web UI.
 """

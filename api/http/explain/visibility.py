@@ -26,7 +26,7 @@ def for_limited_caller(report: Report) -> Report:
 
 
 def visible_row(row: Row) -> Row:
-    """Reduce a row about a fleet-wide resource, such as a drain, to its name: the details involve other projects.
+    """Reduce a row about a fleet-wide resource, such as a drain, to its name, since its details cover other projects.
 
     A drain's entry for the caller's own job is left intact.
     """

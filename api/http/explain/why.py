@@ -85,7 +85,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
 
 
 def _conditions(resource: Resource[Any, Any], sentence: str) -> Section:
-    """List the conditions, except Ready=True, any that the summary quotes, and Moving, which has its own sections."""
+    """List the conditions, omitting Ready=True, Moving (which is shown separately), and any quoted in the summary."""
     rows = tuple(
         (condition.type, condition.status, condition.reason, shortened(condition.message))
         for condition in resource.status.conditions

@@ -76,7 +76,7 @@ def _document(kinds: tuple[Kind, ...], shapes: tuple[KindSchema, ...]) -> Docume
 def _schemas(kind: Kind) -> Document:
     """Return the schemas of a built-in kind.
 
-    Nested models' descriptions are dropped, because kubectl would print them after the near-identical field ones.
+    Descriptions of nested models are dropped, because kubectl would print each after a similar field description.
     """
     by_name: Document = {PREFIX + kind.name: manifest_schema(kind.name, (kind.spec.__doc__ or "").strip())}
     for part, model in (("spec", kind.spec), ("status", kind.status)):

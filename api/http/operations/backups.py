@@ -73,7 +73,7 @@ class BackupRoutes(RouteGroup):
         return StreamingResponse(_read_chunks(file), media_type="application/vnd.sqlite3", headers=headers)
 
     async def confirm(self, request: Request) -> Response:
-        """Record a backup. It counts only once the client has received and saved the whole file."""
+        """Record a backup once the client confirms that it has received and saved the whole file."""
         sha256, file_name = read_confirmation(await messages.document(request))
         verified = self._unconfirmed.get(sha256)
         if verified is None:

@@ -40,7 +40,7 @@ class DiagnosisRoutes(RouteGroup):
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 
     def _count_secrets(self, content: Document) -> Document:
-        """Replace the secret list with a count and the secrets that have no value, as can happen after a restore."""
+        """Replace the secret list with a count, and list any secrets that have no value (e.g. after a restore)."""
         files, stored_keys = self._services.secrets, content["secrets"]
         missing = [
             f"{project}/{name} {key}"

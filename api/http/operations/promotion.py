@@ -33,7 +33,10 @@ class PromotionRoutes(RouteGroup):
 
 
 def promote(tx: Tx, ref: Ref, by: str) -> Document:
-    """Record the promotion in the rollout's status, so it creates no generation and applies only to this rollout."""
+    """Promote a rollout.
+
+    The promotion is stored in the status, so it does not create a generation and applies only to the current rollout.
+    """
     owner = resources.get(tx, ref)
     if not isinstance(owner, Bundle | NodeService):
         raise bad_request(f"{ref} cannot be promoted: only bundles and node services have rollouts")

@@ -55,7 +55,7 @@ class SecretRoutes(RouteGroup):
         return messages.json_response({"kind": "SecretList", "apiVersion": "rmctl/v1", "items": items})
 
     async def set(self, request: Request) -> Response:
-        """Write the value before its database row, so that no row ever lacks a value."""
+        """Set a secret. The value is written before its database row, so that a row never exists without a value."""
         project, name, key = _read_path(request)
         assert key is not None, "the route includes a key"
         value = read_value(await messages.document(request))
@@ -120,7 +120,7 @@ def _read_path(request: Request) -> tuple[str, str, str | None]:
 
 
 def read_value(body: Any) -> str:
-    """Return the secret value in a request body. Raises a problem, which never quotes the value, if it is invalid."""
+    """Return the secret value in a request body. Raises a problem if it is invalid, without quoting the value."""
     value = body.get("value") if isinstance(body, dict) else None
     if not isinstance(value, str) or set(body) != {"value"}:
         raise bad_request('expected {"value": STRING}')

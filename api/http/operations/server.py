@@ -61,7 +61,7 @@ class ServerRoutes(RouteGroup):
         ]
 
     def _openapi_route(self, build: Callable[[tuple[KindSchema, ...]], Response]) -> Any:
-        """Build an endpoint that runs in a thread, because it queries custom kinds' definition files for schemas."""
+        """Build an OpenAPI endpoint. It runs in a thread, because loading the schemas of custom kinds can block."""
 
         async def endpoint(_request: Request) -> Response:
             return await asyncio.to_thread(lambda: build(tuple(self._services.shapes())))
@@ -72,7 +72,7 @@ class ServerRoutes(RouteGroup):
         return PlainTextResponse("ok")
 
     async def show_readiness(self, request: Request) -> Response:
-        """Report readiness. The cause includes database hostnames, so unauthenticated callers get a generic message."""
+        """Report readiness. Errors can include database hostnames, so unauthenticated callers get a generic message."""
         if not self._services.ready():
             return PlainTextResponse("not ready", 503)
         problem = await find_write_problem(self._services.store, self._threads)
@@ -131,7 +131,7 @@ class ServerRoutes(RouteGroup):
         )
 
     async def stop(self, request: Request) -> Response:
-        """Respond, then shut down. If the audit write fails (on a full disk, say), log the caller in the server log."""
+        """Respond, then shut down. If the audit write fails (e.g. on a full disk), use the server log instead."""
         await messages.body(request)
         caller = messages.caller(request)
         try:
@@ -145,7 +145,7 @@ class ServerRoutes(RouteGroup):
 
 
 async def find_write_problem(store: Store, threads: Threads) -> str:
-    """Return why this server cannot write to its shared database, or "" if it can. An expired lease means it cannot."""
+    """Return why this server cannot write to its shared database, such as an expired lease, or "" if it can write."""
     if not store.server or store.write_problem:
         return store.write_problem
     try:

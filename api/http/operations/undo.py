@@ -101,9 +101,9 @@ class UndoRoutes(RouteGroup):
             ]
             return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
 
-        # The request size says nothing about how large the resulting write is.
-        rehearse = len(undo_requests) > 1 or undo_requests[0].ref.kind in limits.ALWAYS_PREVALIDATED
-        result, warnings = await self._threads.write(undo, dry_run=dry_run, prevalidate=rehearse)
+        # A small request can result in a large write, so the request size cannot decide whether to prevalidate.
+        prevalidate = len(undo_requests) > 1 or undo_requests[0].ref.kind in limits.ALWAYS_PREVALIDATED
+        result, warnings = await self._threads.write(undo, dry_run=dry_run, prevalidate=prevalidate)
         return messages.json_response(result, warnings=warnings)
 
     async def guard(self, request: Request) -> Response:
@@ -226,7 +226,7 @@ def choose_generation(tx: Tx, request: UndoRequest) -> UndoStep:
 
 
 def _check_kind(ref: Ref) -> None:
-    """Raises a problem for kinds that have no history."""
+    """Raise a problem for kinds that have no history."""
     if ref.kind == "job":
         key = job_key(ref.name)
         raise conflict(ref, "is managed by its bundle", hint=f"rmctl undo bundle/{key.bundle}" if key else "")
@@ -245,7 +245,7 @@ def _generation_by_number(ref: Ref, history: Sequence[Generation], number: int, 
 
 
 def _current_generation(tx: Tx, live: AnyResource, history: Sequence[Generation]) -> Generation:
-    """Return the current generation, which is missing from the history if an older rmctl version wrote it."""
+    """Return the current generation. It is missing from the history if an older rmctl version wrote it."""
     if history and history[0].number == live.generation:
         return history[0]
     owners = managed_fields.everything(tx, live.uid)

@@ -36,7 +36,10 @@ class Observed:
 class Wait:
     message: str
     suspended: SuspensionReason | None = None
-    """Set if every unready member is waiting for a permit, `minReadySeconds` or a promotion. Pauses the timeout."""
+    """Set if every unready member is waiting for a permit, `minReadySeconds` or a promotion.
+
+    The guard's timeout is paused while this is set.
+    """
 
 
 @dataclass(frozen=True)
@@ -74,7 +77,10 @@ def _is_stale(tx: Tx, resource: AnyResource) -> bool:
 
 
 def _suspension(tx: Tx, resource: AnyResource) -> SuspensionReason | None:
-    """Return why the rollout is suspended. A template is suspended if all the rollouts it is waiting for are."""
+    """Return why the resource's rollout is suspended, or None if it is not.
+
+    A template counts as suspended if every rollout that it is waiting for is suspended.
+    """
     if resource.status.observed_generation != resource.generation:
         return None
     if isinstance(resource, Bundle | NodeService):
@@ -96,7 +102,10 @@ def _common_suspension(suspensions: Iterable[SuspensionReason | None]) -> Suspen
 
 
 def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
-    """Return the verdict. Checks, in order: a later change by someone else, stall, readiness, suspension, timeout."""
+    """Return the verdict for a guard.
+
+    The checks run in this order: superseded by a later change, stalled, ready, suspended, timed out.
+    """
     refusal = next(filter(None, map(_superseded, observed)), None)
     if refusal is not None:
         return Outcome(state="superseded", refusal=refusal)
@@ -141,7 +150,11 @@ def _is_halted(resource: AnyResource) -> bool:
 
 
 def _describe_stall(resource: AnyResource, stall: Condition) -> str:
-    """Describe a stall. After a halt, omit the `Stalled` message: its `rmctl undo` advice would revert too far."""
+    """Describe a stall.
+
+    For a halted rollout, omit the `Stalled` message. It suggests `rmctl undo`, which would revert too far once the
+    guard has already undone the change.
+    """
     halt = resource.status.rollout.halt if isinstance(resource, Bundle | NodeService) else None
     if halt is not None:
         return f"rollout of {_name(resource)} failed: {halt.message}"

@@ -86,7 +86,7 @@ class UndoWatcher:
 def _notify_on_new_generation(
     loop: asyncio.AbstractEventLoop, written: asyncio.Event, notifications: Sequence[object]
 ) -> None:
-    """Wake the watcher when a resource with a history gets a new generation, the only time a guard is opened."""
+    """Wake the watcher when a resource that has a history gets a new generation. Guards are opened only then."""
     for notification in notifications:
         if (
             isinstance(notification, ResourceWritten)
@@ -129,7 +129,10 @@ def _toggled(guard: Guard, now: float) -> Guard:
 
 
 def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Sequence[str]) -> Outcome:
-    """Revert an apply to the generations it replaced, or a single rollout to the last generation that was ready."""
+    """Revert the guarded change.
+
+    An apply is reverted to the generations that it replaced, and a single rollout to its last ready generation.
+    """
     caller = Caller(guard.by, "operator", None if guard.projects is None else frozenset(guard.projects))
     requests = [
         UndoRequest(member.ref, None if guard.timeout_seconds is None else member.generation - 1, member.generation)

@@ -57,7 +57,7 @@ STATUS_WRITE_INTERVAL_SECONDS = 10.0
 
 
 def rejection() -> Problem:
-    """Return the same error for an unknown name, a bad signature and a stale timestamp, to avoid leaking which."""
+    """Return the error for an unknown name, bad signature or stale timestamp, without revealing which one it was."""
     return Problem(404, "NotFound", "no webhook accepts this delivery")
 
 
@@ -265,8 +265,8 @@ class DeliveryCounter:
 def _store_counts(tx: Tx, counts: dict[tuple[Ref, str], DeliveryCounts]) -> dict[tuple[Ref, str], DeliveryCounts]:
     """Add the counts to each webhook's status.
 
-    Return the counts for webhooks whose latest spec has not been reconciled: writing their status here would
-    incorrectly mark it as observed.
+    Skip webhooks whose latest spec has not been reconciled, and return their counts. Writing their status here would
+    incorrectly mark the spec as observed.
     """
     deferred = {}
     for (ref, uid), count in counts.items():

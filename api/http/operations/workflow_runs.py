@@ -25,7 +25,7 @@ FIELDS = ("run", "do", "value", "absent", "reason")
 
 
 class WorkflowRunRoutes(RouteGroup):
-    """The routes behind `rmctl runs`. The commit itself notifies the run scheduler of a change."""
+    """The routes behind `rmctl runs`. Committing a change automatically notifies the run scheduler."""
 
     def routes(self) -> list[Route]:
         return [
@@ -68,7 +68,7 @@ class WorkflowRunRoutes(RouteGroup):
 
 
 def check_request(body: Any) -> None:
-    """Raises a 400 problem if a control request is invalid. The reason is validated separately."""
+    """Raise a 400 problem if a control request is invalid. The reason is validated separately."""
     messages.check_fields(body, FIELDS)
     if body.get("do") not in CONTROLS:
         raise bad_request(f"do: expected one of {', '.join(CONTROLS)}, got {quoted(body.get('do'))}")
@@ -100,7 +100,7 @@ def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
 
 
 def _check_outcome(tx: Tx, run: RunRecord, body: Document) -> None:
-    """Raises a problem if the run is waiting for a step's outcome and the request omits it. Checkpoints are exempt."""
+    """Raise a problem if the run is waiting for the outcome of a non-checkpoint step and the request omits it."""
     step = workflow_steps.find(tx, run.run_id, str(run.waits_for))
     if step is not None and not step.checkpoint and "value" not in body and not body.get("absent", False):
         message = f'step "{printable(step.name)}" may have run: provide its value, or set absent if it did not run'

@@ -26,7 +26,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 HEADERS = {**render.HEADERS, "Referrer-Policy": "same-origin"}
-"""Browsers omit the Origin header when submitting a form from a page with a no-referrer policy."""
+"""Overrides the no-referrer policy, under which browsers omit the Origin header when submitting a form."""
 
 
 class ConfirmationPage(NamedTuple):
@@ -61,7 +61,7 @@ class ActionHandler:
         if request.method != "POST":
             return await self._confirm(request, action, target)
         form = await forms.read(request)
-        now, reader = self._services.now(), viewer_id(request)
+        now, viewer = self._services.now(), viewer_id(request)
         rejection = await self.forms.consume(form.get("token", ""), _purpose(request, target), now)
         if rejection:
             return await self._confirm(request, action, target, rejection)
@@ -70,7 +70,7 @@ class ActionHandler:
         except Problem as problem:
             return await self._confirm(request, action, target, problem.message)
         separator = "&" if "?" in target.page else "?"
-        sealed = await self.forms.seal_message(reader, message)
+        sealed = await self.forms.seal_message(viewer, message)
         return RedirectResponse(f"{target.page}{separator}done={sealed}", 303, HEADERS)
 
     async def _confirm(self, request: Request, action: Action, target: Target, rejection: str = "") -> Response:

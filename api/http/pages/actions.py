@@ -371,23 +371,37 @@ ACTIONS: Mapping[str, Action] = {
     "stop": Action(
         "Stop", "operator", lambda target: target.kind == "job" and _is_active(target), _confirm_stop, _stop
     ),
-    "stop-now": Action("Stop", "operator", lambda it: runs_stopped(it.document), _confirm_stop_now, _stop_now),
-    "start": Action("Start", "operator", lambda it: it.kind == "job" and not _is_active(it), _confirm_start, _start),
+    "stop-now": Action("Stop", "operator", lambda target: runs_stopped(target.document), _confirm_stop_now, _stop_now),
+    "start": Action(
+        "Start", "operator", lambda target: target.kind == "job" and not _is_active(target), _confirm_start, _start
+    ),
     "migrate": Action("Migrate", "operator", _is_movable, _confirm_migrate, _migrate),
     "abort": Action("Abort", "operator", _is_abortable, _confirm_abort, _abort),
     "cordon": Action(
-        "Cordon", "operator", lambda it: it.kind == "node" and not _is_cordoned(it), _confirm_cordon, _cordon
+        "Cordon",
+        "operator",
+        lambda target: target.kind == "node" and not _is_cordoned(target),
+        _confirm_cordon,
+        _cordon,
     ),
     "uncordon": Action(
-        "Uncordon", "operator", lambda it: it.kind == "node" and _is_cordoned(it), _confirm_uncordon, _uncordon
+        "Uncordon",
+        "operator",
+        lambda target: target.kind == "node" and _is_cordoned(target),
+        _confirm_uncordon,
+        _uncordon,
     ),
-    "drain": Action("Drain", "operator", lambda it: it.kind == "node", _confirm_drain, _drain),
+    "drain": Action("Drain", "operator", lambda target: target.kind == "node", _confirm_drain, _drain),
     "pause": Action(
-        "Pause", "operator", lambda it: it.kind not in UNPAUSABLE_KINDS and not _is_paused(it), _confirm_pause, _pause
+        "Pause",
+        "operator",
+        lambda target: target.kind not in UNPAUSABLE_KINDS and not _is_paused(target),
+        _confirm_pause,
+        _pause,
     ),
     "resume": Action("Resume", "operator", _is_paused, _confirm_resume, _resume),
     "reconcile": Action("Reconcile", "operator", lambda _target: True, _confirm_reconcile, _reconcile),
-    "delete": Action("Delete", "operator", lambda it: it.kind == "bundle", _confirm_delete, _delete),
+    "delete": Action("Delete", "operator", lambda target: target.kind == "bundle", _confirm_delete, _delete),
 }
 
 

@@ -51,7 +51,11 @@ class IdleInstance(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """The cost page's data. `unpriced` instances count as free. Idle instances are charged to the unnamed project."""
+    """The cost page's data.
+
+    `unpriced` is the number of instances with no known price, which are counted as free. The cost of idle instances is
+    attributed to a pseudo-project.
+    """
 
     sentence: str
     total: CostTotal

@@ -21,9 +21,9 @@ from rmctl.store.db.transaction import Tx
 
 MAX_ATTENTION_NODES = 50
 MAX_SQUARES = 400
-"""With more nodes, the map shows a utilization histogram instead of a square per node."""
+"""Above this node count, the map shows a utilization histogram instead of a square per node."""
 MAX_NAMED_SQUARES = 50
-"""With more nodes, each node's name appears only in its square's tooltip."""
+"""Above this node count, each node's name appears only in its square's tooltip."""
 FILL_LEVELS = 10
 MAP_RESOURCES = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
 SIGNS = {"bad": "×", "unsure": "?", "idle": "…", "good": "–"}
@@ -112,12 +112,14 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
         len(nodes) <= MAX_SQUARES,
     )
     tiers = read_tiers(tx)
-    odd = sorted((node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name))
+    needing_attention = sorted(
+        (node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name)
+    )
     return Fleet(
         _sentence(nodes),
         shown,
-        tuple(_with_blocks(tx, row) for row in read_rows(tx, odd[:MAX_ATTENTION_NODES])),
-        max(0, len(odd) - MAX_ATTENTION_NODES),
+        tuple(_with_blocks(tx, row) for row in read_rows(tx, needing_attention[:MAX_ATTENTION_NODES])),
+        max(0, len(needing_attention) - MAX_ATTENTION_NODES),
         tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
         pool,
         count_models(tx, nodes),
@@ -126,7 +128,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
 
 
 def _with_blocks(tx: Tx, row: Row) -> Row:
-    """Mark a ready node that is not accepting new jobs as unschedulable, and record since when."""
+    """Mark a ready node as unschedulable if it is not accepting new jobs, and show when that began."""
     blocks = ledger.block_rows(tx, row.line.stored_name)
     if row.look != "good" or not blocks:
         return row
@@ -157,8 +159,8 @@ def _pools(pools: Sequence[str], nodes: Sequence[StatusEntry], tiers: Tiers, vie
 
 
 def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapacity:
-    rooms = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in nodes]
-    capacity, claimed = sum(usage.capacity for usage in rooms), sum(usage.claimed for usage in rooms)
+    usages = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in nodes]
+    capacity, claimed = sum(usage.capacity for usage in usages), sum(usage.claimed for usage in usages)
     prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
     healthy = [node for node in nodes if not view.needs_attention(node)]
     fills = Counter(_fill(view.usage(node)) for node in healthy)
@@ -176,8 +178,8 @@ def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapac
 
 def _largest_fit(nodes: Sequence[StatusEntry], view: MapInputs) -> str:
     """Describe the free vCPU and memory on the node with the most free vCPU. A job cannot span nodes."""
-    rooms = [view.capacity.get(node.stored_name, {}) for node in nodes]
-    best = max(rooms, key=lambda usage: usage.get("vcpu", NO_CAPACITY).free, default=None)
+    usages = [view.capacity.get(node.stored_name, {}) for node in nodes]
+    best = max(usages, key=lambda usage: usage.get("vcpu", NO_CAPACITY).free, default=None)
     if not best or not best.get("vcpu", NO_CAPACITY).free:
         return ""
     memory = best.get("memory", NO_CAPACITY).free

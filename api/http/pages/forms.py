@@ -61,7 +61,7 @@ class FormSigner:
         return "" if is_first else "this form has already been submitted"
 
     async def seal_message(self, reader: str, text: str) -> str:
-        """Sign a message for the session's next page, so that it can be passed as a query parameter without forgery."""
+        """Sign a message for the session's next page, so that it cannot be forged when passed as a query parameter."""
         encoded = base64.urlsafe_b64encode(shortened(text).encode()).decode().rstrip("=")
         return f"{encoded}.{await self._sign('message', reader, encoded)}"
 

@@ -155,7 +155,10 @@ def _has_state(line: StatusEntry, state: str, now: float) -> bool:
 
 
 def _sort(lines: list[StatusEntry], sort: str, now: float) -> Callable[[StatusEntry], tuple[Any, ...]]:
-    """Sort index-ordered lines in place, and return a function that gives a line's sort position."""
+    """Sort the entries in place, and return a function that gives an entry's sort position.
+
+    The entries must be in index order, which breaks ties.
+    """
     sort_key = SORT_KEYS[sort.removeprefix("-")]
     lines.sort(key=lambda line: sort_key(line, now))
     if sort.startswith("-"):
@@ -166,7 +169,10 @@ def _sort(lines: list[StatusEntry], sort: str, now: float) -> Callable[[StatusEn
 def _start(
     lines: Sequence[StatusEntry], position_of: Callable[[StatusEntry], tuple[Any, ...]], after: str, *, reverse: bool
 ) -> int:
-    """Count the rows up to the cursor. Unlike an offset, this skips no row when others are added or removed."""
+    """Return the index of the first row after the cursor.
+
+    Unlike an offset, a cursor does not skip rows when other rows are added or removed.
+    """
     if not after:
         return 0
     last = _decode_cursor(after)

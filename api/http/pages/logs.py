@@ -43,7 +43,7 @@ class JobAttempts(NamedTuple):
 
 
 class Log(NamedTuple):
-    """The log page's data. `follow` is the URL that streams new lines; empty when showing a search or an attempt."""
+    """The log page's data. `follow` is the URL that streams new lines; it is empty for a search or a chosen attempt."""
 
     name: str
     page: str

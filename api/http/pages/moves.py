@@ -63,7 +63,10 @@ class DrainRow(NamedTuple):
 
 
 class Moves(NamedTuple):
-    """The moves page's data. `step` is a suggested command, or empty; `over` has finished drains and interruptions."""
+    """The moves page's data.
+
+    `step` is a suggested command, or empty. `over` holds the finished drains and interruptions.
+    """
 
     sentence: str
     pause: str

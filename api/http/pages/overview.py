@@ -33,7 +33,7 @@ MAX_LINES = 1000
 MAX_NODES = 200
 MAX_EVENTS = 8
 EVENT_SCAN_LIMIT = 1000
-"""How many recent events to scan for those caused by users or failures."""
+"""How many recent events to scan when looking for user actions and failures."""
 PAGE_LOGIN_AUDIT_VERB = "issued a token for the web pages"
 MAX_NAMED_CORRUPT_ROWS = 3
 """Maximum corrupt rows listed by name."""
@@ -42,7 +42,7 @@ RESERVATION_ORDER = 40
 
 
 class Metric(NamedTuple):
-    """A headline metric: its title, value, caption, and a link to the list behind it."""
+    """A headline metric: its title, value, caption, and a link to the corresponding list."""
 
     title: str
     number: str

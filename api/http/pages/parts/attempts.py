@@ -45,7 +45,7 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
         bar = Segment("claimed", round(min((start - first) * scale, WIDTH - width), 1), round(width, 1))
         look = "bad" if not instance.alive and (instance.code != 0 or instance.signal is not None) else "good"
         ended = instance.state if instance.alive else exit_cells(instance)[-1]
-        # Attempt numbers start over at 1 after a restart, and a log link resolves to the newest with that number.
+        # Attempt numbers start over at 1 after a restart, and a log link opens the newest attempt with that number.
         is_reused = any(newer.number == number for newer in attempts)
         href = "" if is_reused else f"{log}?attempt={number}{'&' if separator else ''}{query}"
         attempts.append(Attempt(number, href, instance.node, start, format_duration(seconds), ended, look, bar))
@@ -53,7 +53,7 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
 
 
 def _started_at(instance: Instance) -> float:
-    """Return the start time, deriving it for an instance that failed to start and so has none."""
+    """Return the start time. If the instance failed to start, derive the time from its exit record."""
     return instance.at - instance.ran_seconds if instance.started_at is None else instance.started_at
 
 

@@ -70,7 +70,7 @@ class Cause(NamedTuple):
 
 
 def causes(lines: StatusSnapshot, now: float) -> tuple[Cause, ...]:
-    """Return the causes, most severe first. Omit an owner if a child has a problem, since that is more specific."""
+    """Return the causes, most severe first. An owner is omitted if its child has a problem, which is more specific."""
     problems = lines.problems(now)
     owners = {line.owner for line in problems}
     groups = defaultdict(list)

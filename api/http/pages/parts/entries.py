@@ -88,7 +88,10 @@ class EventRow(NamedTuple):
 
 
 def read_resources(tx: Tx, lines: Iterable[StatusEntry]) -> list[tuple[StatusEntry, AnyResource]]:
-    """Load resources in order, skipping deleted or corrupt ones. Re-reads lines, as the index may be ahead of `tx`."""
+    """Load resources in order, skipping any that are deleted or corrupt.
+
+    Their status entries are rebuilt from the rows, because the index may be newer than `tx`.
+    """
     uids, stored = [line.uid for line in lines], {}
     for row in listing.rows_of(tx, uids):
         with suppress(Corrupt):

@@ -48,7 +48,10 @@ class Stage(NamedTuple):
 
 
 def funnel(explanation: Explanation | None) -> tuple[Stage, ...]:
-    """Return a stage for each filter that rejected a node, in placer order with plugins last. May be empty."""
+    """Return a stage for each filter that rejected a node, in the order that they run, with plugins last.
+
+    The result is empty if no node was rejected.
+    """
     if explanation is None or not explanation.rejections:
         return ()
     by_filter: dict[str, list[Rejection]] = {name: [] for name in ORDER}
