@@ -17,7 +17,7 @@ from rmctl.store import nodes
 from rmctl.store.db.transaction import Tx
 
 CORRUPT = "its database row is corrupt"
-"""The row does not match its checksum."""
+"""The message for a row that does not match its checksum."""
 
 
 def recovery_hint(ref: Ref) -> str:
@@ -27,7 +27,10 @@ def recovery_hint(ref: Ref) -> str:
 
 
 def show(tx: Tx, resource: Resource[Any, Any]) -> Document:
-    """Return a resource in wire format. Heartbeats are stored separately so that they do not bump its revision."""
+    """Return a resource in wire format, adding the last heartbeat and agent version if it is a node.
+
+    Heartbeats are stored separately, so that they do not bump the node's revision.
+    """
     return with_agent_facts(tx, to_wire(resource))
 
 

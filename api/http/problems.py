@@ -116,7 +116,10 @@ def conflict(ref: Ref, message: str, *, causes: Sequence[Cause] = (), hint: str 
 
 
 def stale(ref: Ref, have: int, now: int | None, *, hint: str = "") -> Problem:
-    """Return a resource version conflict. `now` is None if the resource no longer exists."""
+    """Return a resource version conflict.
+
+    `have` is the client's version. `now` is the current version, or None if the resource no longer exists.
+    """
     current = "deleted" if now is None else now
     message = f"{display_name(ref)} has changed since you read it (have {have}, now {current})"
     return Problem(409, "Conflict", message, ref=ref, hint=hint)

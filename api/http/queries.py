@@ -20,7 +20,7 @@ MAX_LIMIT = 10_000
 MAX_MANAGER_LENGTH = 128
 FIELDS = ("metadata.name", "metadata.namespace", "metadata.key")
 NODE_FIELD = "status.node"
-"""Jobs can also be selected by their node."""
+"""An additional selector field that only jobs support."""
 Query = Mapping[str, str]
 
 
@@ -39,7 +39,10 @@ class WriteOptions:
 
 @dataclass(frozen=True)
 class Listing:
-    """List selectors and paging. `after` is the previous page's last (project, name); a `limit` of 0 means no limit."""
+    """The selectors and pagination options of a list request.
+
+    `after` is the (project, name) of the last item on the previous page. A `limit` of 0 means no limit.
+    """
 
     labels: Selector
     fields: Selector

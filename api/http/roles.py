@@ -1,6 +1,6 @@
 """The access table: each route's required role, project scope and dry-run support.
 
-`guard` enforces the table. The defaults are restrictive, so an undeclared route is safe.
+The `guard` module enforces the table. The defaults are restrictive, so an undeclared route is safe.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Reach(Enum):
     QUERY = auto()
     """Affects the project named in the query, or `default`."""
     FILTERED = auto()
-    """Spans projects. The route uses `projects` to restrict reads and writes to the caller's projects."""
+    """Spans projects. The route itself restricts reads and writes to the caller's projects (see `projects.py`)."""
 
 
 class Permission(NamedTuple):
@@ -50,7 +50,7 @@ class Permission(NamedTuple):
     """Whether the route applies `projects.redact` to nodes and pools, so that project-scoped tokens can read them."""
 
     def action(self, plural: str) -> str:
-        """Return the verb, followed by the request's kind if it has one."""
+        """Return the verb, followed by the plural name of the requested kind, if any."""
         return f"{self.verb.removesuffix(' this')} {plural}" if plural else self.verb
 
 
@@ -182,6 +182,6 @@ def allows(caller: Caller, permission: Permission) -> bool:
 
 
 def denied(caller: Caller, permission: Permission, plural: str = "") -> Denied:
-    """Return the 403 for a caller without the required role. `plural` is the request's kind."""
+    """Return the 403 for a caller without the required role. `plural` is the plural name of the requested kind."""
     action = permission.action(plural)
     return Denied(f'{caller.role} "{caller.name}" may not {action}: this requires the {permission.role} role')

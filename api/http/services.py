@@ -65,7 +65,10 @@ class Caller:
         return self.projects is not None
 
     def can_access(self, project: str) -> bool:
-        """Return True if the caller can access `project`. Scoped callers cannot access "", the fleet-wide project."""
+        """Return True if the caller can access `project`.
+
+        An empty string stands for cluster-scoped resources, which project-scoped callers cannot access.
+        """
         return self.projects is None or project in self.projects
 
 
@@ -87,7 +90,7 @@ Replayer = Callable[[Tx, int], Replay | None]
 DrainPlanner = Callable[[Tx, Sequence[str], DrainSpec], Document]
 """Takes (transaction, nodes, spec), and returns what a drain would do to each job: {jobs, warnings}."""
 SparePlanner = Callable[[Tx, SparePool, PlannedFleet], str]
-"""Adds the instances that a spare pool would launch. Returns the reason for any shortfall, or ""."""
+"""Adds a spare pool's launches to the fleet copy. Returns the reason for any shortfall, or an empty string."""
 ReservationPlanner = Callable[[Tx, Reservation, PlannedFleet], Document]
 """Previews where a reservation would be placed now: {fits, candidates, reason}."""
 
@@ -131,7 +134,7 @@ class Services:
     resumed: Callable[[], None] = lambda: None
     """Called when effects are resumed, so that the server requests every node's instance list."""
     strays: Callable[[], Sequence[Instance]] = tuple
-    """Returns the running instances that belong to no job, while effects are paused."""
+    """Returns the unwanted instances that are still running only because effects are paused."""
     compare_machines: Callable[[], Sequence[Finding]] = tuple
     """Queries the machine providers and returns their discrepancies with the store."""
     settle_machines: Callable[[], Sequence[Finding]] = tuple

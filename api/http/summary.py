@@ -17,7 +17,7 @@ from rmctl.resources.wire import from_wire
 
 
 def presenter_of(document: Document, now: float) -> Presenter[Any]:
-    """Return a document's presenter. An invalid document gets a generic one, so that it cannot fail a whole list."""
+    """Return a document's presenter. Invalid documents get the generic presenter, so that listing them cannot fail."""
     kind = stored_kind(document["kind"])
     spec, status = document.get("spec") or {}, document.get("status") or {}
     try:

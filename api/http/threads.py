@@ -23,14 +23,17 @@ from rmctl.store.store import Store
 T = TypeVar("T")
 READER_THREADS = 4
 MAX_ATTEMPTS = 5
-"""After this many attempts at a write, its definition file is assumed to be changing continuously."""
+"""If a write is still unresolved after this many attempts, its definition file is assumed to keep changing."""
 RETRY_SECONDS = 1.0
 WRITER_THREADS = 32
 """Writer threads only wait for the group commit, in which many writes share one transaction."""
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_TIMEOUT_SECONDS = 50.0
-"""Limits both a draft's wait for a thread and its CPU time, so machine load cannot time out a running draft."""
+"""Limits how long a draft waits for a thread and, separately, how much CPU time it uses.
+
+Measuring CPU time means that load on the machine cannot cause a running draft to time out.
+"""
 SLICE_SECONDS = 0.05
 """The CPU time that a draft may use before it yields to the writer."""
 YIELD_SECONDS = 0.25
@@ -46,9 +49,9 @@ class _Pacer:
         self._queued_at = time.monotonic()
         self._cpu_deadline = 0.0
         self._slice_ends = 0.0
-        """Measured in CPU time, because with a busy writer most wall-clock time is spent waiting for the GIL."""
+        """The end of the slice, in CPU time. With a busy writer, most wall-clock time is spent waiting for the GIL."""
         self._check_at = 0.0
-        """The earliest time at which the slice can end, on the monotonic clock, which is much cheaper to read."""
+        """The earliest monotonic time at which the slice can end. That clock is much cheaper to read than CPU time."""
 
     def start(self) -> None:
         """Start the CPU timer. Must be called on the draft's thread."""
@@ -129,9 +132,9 @@ class Threads:
     async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, prevalidate: bool = False) -> T:
         """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.
 
-        With `prevalidate`, `fn` first runs on a draft, so a rejected request never takes the write lock. For an
-        accepted request, merges and validation are cached (`memo.py`) and lookups are batched (`read_ahead.py`). `fn`
-        may raise RehearsalOutdated, a limited number of times, to repeat the draft run.
+        If `prevalidate` is true, `fn` first runs on a draft, so that a rejected request never takes the write lock. The
+        real write then reuses the draft's merges and validation (`memo.py`) and batches its lookups (`read_ahead.py`).
+        `fn` may raise RehearsalOutdated a limited number of times to repeat the draft run.
         """
         if dry_run:
             if self._dry_runs.pending >= MAX_DRY_RUNS:  # each holds its documents in memory
@@ -243,7 +246,8 @@ async def await_write(store: Store, write: asyncio.Future[T]) -> T:
     """Await a write that is running in a thread. Raises OutcomeUnknown if the shared database stops responding.
 
     The thread keeps running until it learns whether the commit succeeded, so that in-memory state stays consistent.
-    A write that has not started fails on its own once writes are suspended, and gets one more interval to do so.
+    A write that has not started yet fails once writes are suspended, so wait one more interval for that error before
+    reporting the outcome as unknown.
     """
     if not store.server:
         return await write

@@ -48,7 +48,7 @@ def guard_rollout(tx: Tx, caller: Caller, resource: AnyResource) -> None:
 def guard_batch(
     tx: Tx, caller: Caller, written: Sequence[tuple[AnyResource, bool]], timeout_seconds: float | None
 ) -> list[str]:
-    """Return the IDs of the guards that can roll this batch back. With a timeout, create one for the whole batch.
+    """Return the IDs of the guards that can roll this batch back. If a timeout is given, create a batch-wide guard.
 
     `written` pairs each resource with whether the batch changed its spec.
     """

@@ -26,9 +26,12 @@ MAX_STRING_LENGTH = 128
 MAX_PROBLEM_LENGTH = 512
 """Longer names, addresses and messages from a node are truncated."""
 TOO_OLD_FOR_HANDOVER = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
-"""A variable set when starting a handover target. Agents without handover support reject its reserved prefix."""
+"""An environment variable that is set when starting a handover target.
+
+Agents without handover support reject the start, because the variable's prefix is reserved.
+"""
 TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
-"""The equivalent variable for starting a job that has files."""
+"""Like `TOO_OLD_FOR_HANDOVER`, but set when starting a job that has files."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}

@@ -74,7 +74,7 @@ def etag(text: str) -> str:
 
 
 def response(text: str, request_headers: Mapping[str, str], status: int = 200) -> Response:
-    """Return the page, or a 304 response if the client's ETag matches. `asked` holds the request headers."""
+    """Return the page, or a 304 response if the client's ETag matches."""
     if status != 200:
         return plain_response(text, status)
     tag = etag(text)
@@ -87,7 +87,7 @@ def response(text: str, request_headers: Mapping[str, str], status: int = 200) -
 
 
 def plain_response(text: str, status: int = 200, headers: Mapping[str, str] = HEADERS) -> Response:
-    """Return a page with no ETag and no compression, which is unsafe for pages that contain a secret."""
+    """Return a page without an ETag or compression. Compressing a page that contains a secret would be unsafe."""
     return Response(text, status, media_type="text/html; charset=utf-8", headers=dict(headers))
 
 

@@ -67,7 +67,10 @@ Read = Callable[[Tx, StatusSnapshot], T]
 
 
 class Pages:
-    """The web UI's routes. Every page is also available as JSON. Only action confirmation forms change anything."""
+    """The web UI's routes. Every page is also available as JSON.
+
+    The pages are read-only, except for the forms that confirm an action.
+    """
 
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
@@ -107,9 +110,9 @@ class Pages:
         problems, everything = "problems" in query, "all" in query
 
         def read(tx: Tx) -> Document:
-            lines = self._index.read(tx).within(messages.caller(request).projects)
-            listed = resources(tx, lines, project, problems=problems, everything=everything)
-            return to_json(overview(tx, lines)) | to_json(listed)
+            statuses = self._index.read(tx).within(messages.caller(request).projects)
+            listed = resources(tx, statuses, project, problems=problems, everything=everything)
+            return to_json(overview(tx, statuses)) | to_json(listed)
 
         return messages.json_response({"kind": "Overview", "apiVersion": "rmctl/v1", **await self._threads.read(read)})
 
@@ -123,9 +126,8 @@ class Pages:
             params = lists.parse_params(request.query_params)
         except Problem as problem:
             return self._error_page(request, problem)
-        first_project = min(
-            messages.caller(request).projects or ("",)
-        )  # each project can define a custom kind differently
+        # Each project can define a custom kind differently.
+        first_project = min(messages.caller(request).projects or ("",))
         columns = await self._find_columns(kind, params.project or first_project)
         return await self._show(
             request, "list", nav_entry_for(kind), lambda tx, lines: lists.list_page(tx, lines, kind, params, columns)
@@ -149,11 +151,11 @@ class Pages:
         ref = ref_of(request, kind)
         columns = await self._find_columns(kind, ref.project)
 
-        def read(tx: Tx, lines: StatusSnapshot) -> Detail:
+        def read(tx: Tx, statuses: StatusSnapshot) -> Detail:
             resource = stored.get(tx, ref)
             if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
-                return detail(tx, lines, resource, None, columns)
-            return detail(tx, lines, resource, self._services.explain(tx, resource))
+                return detail(tx, statuses, resource, None, columns)
+            return detail(tx, statuses, resource, self._services.explain(tx, resource))
 
         def output(tx: Tx) -> Hashable:
             if not presenter_class(kind.name).runs_instances:
@@ -221,7 +223,7 @@ class Pages:
         return response
 
     async def token(self, request: Request) -> Response:
-        """Issue a single-use sign-in token. The session is read-only unless `act` is set."""
+        """Issue a single-use sign-in token. The resulting session is read-only unless the request sets `act`."""
         ttl, may_act = _read_token_request(await messages.document(request))
         raw, caller = self._services.token(), messages.caller(request)
 
@@ -245,9 +247,9 @@ class Pages:
         read: Read[Any],
         read_unversioned: Callable[[Tx], Hashable] = lambda _tx: None,
     ) -> Response:
-        """Render a template, or return JSON if the client prefers it, or 304 if the client's copy is current.
+        """Render a page as HTML, or as JSON if the client prefers that. Return a 304 if the client's copy is current.
 
-        `beside` reads the page content that can change without a new revision.
+        `read_unversioned` reads the page content that can change without a new revision.
         """
         caller, as_json = messages.caller(request), wants_json(request)
         page = (str(request.url), caller.name, caller.role, *sorted(caller.projects or ()))
@@ -255,14 +257,14 @@ class Pages:
         done = await self._actions.forms.open_message(viewer_id(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
-            now = stamp(tx, read_unversioned(tx))
-            if not as_json and self._etags.is_fresh(page, tag, now):
+            version = stamp(tx, read_unversioned(tx))
+            if not as_json and self._etags.is_fresh(page, tag, version):
                 return None
-            lines = self._index.read(tx).within(caller.projects)
-            data = read(tx, lines)
+            statuses = self._index.read(tx).within(caller.projects)
+            data = read(tx, statuses)
             if as_json:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **to_json(data)}
-            frame = {**read_frame(tx, lines), "place": nav_entry, "caller": caller, "done": done}
+            frame = {**read_frame(tx, statuses), "place": nav_entry, "caller": caller, "done": done}
             match data:
                 case Detail():
                     frame["offered"] = available_actions(caller, Target(data.document, (), tx.now))
@@ -271,7 +273,7 @@ class Pages:
                         caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS
                     )
             text = render.render(name, server=self._services.server, **{name: data}, **frame)
-            self._etags.remember(page, render.etag(text), now)
+            self._etags.remember(page, render.etag(text), version)
             return text
 
         try:
@@ -314,7 +316,7 @@ def error_page(request: Request, problem: Problem, server: ServerInfo) -> Respon
 
 
 def wants_json(request: Request) -> bool:
-    """Return True unless the Accept header lists HTML, and lists it before JSON."""
+    """Return True unless the Accept header prefers HTML to JSON, judging by their order."""
     accept = request.headers.get("accept", "")
     html, json = accept.find("text/html"), accept.find("application/json")
     return html < 0 or 0 <= json < html

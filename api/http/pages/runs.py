@@ -95,11 +95,11 @@ def _run(tx: Tx, run: RunRecord) -> Run:
 
 def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
     steps = workflow_steps.list_of(tx, run.run_id)
-    line = _run(tx, run)
+    row = _run(tx, run)
     start, end = run.created_at, run.completed_at or tx.now
     return RunDetail(
-        f"{run.workflow} for {line.owner} {'has' if run.state in ('failed', 'succeeded') else 'is'} {run.state}.",
-        line,
+        f"{run.workflow} for {row.owner} {'has' if run.state in ('failed', 'succeeded') else 'is'} {run.state}.",
+        row,
         tuple(_step(step, start, end, tx.now) for step in steps[:MAX_STEPS]),
         max(0, len(steps) - MAX_STEPS),
         _commands(run, steps),

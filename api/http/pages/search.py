@@ -38,7 +38,7 @@ class BadSearch(Problem):
 
 
 def parse(text: str) -> list[Predicate]:
-    """Parse a query into one predicate per term; a line must satisfy all of them. Raises BadSearch."""
+    """Parse a query into one predicate per term. A resource must satisfy all of them. Raises BadSearch."""
     if len(text) > MAX_SEARCH:
         raise BadSearch(f"must be at most {MAX_SEARCH} characters")
     return [_negated(_term(*term[1:])) if term[0] else _term(*term[1:]) for term in _terms(text)]

@@ -1,4 +1,4 @@
-"""Web UI sessions: a single-use token is exchanged for a session cookie, which is read-only or allows actions."""
+"""Web UI sessions, which exchange a single-use token for a cookie that grants read-only access or allows actions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def is_page(path: str) -> bool:
 
 
 def rejection_reason(scope: Scope, names: Sequence[str]) -> str:
-    """Return why a cross-site request or an unknown Host is rejected, or an empty string if the request is allowed."""
+    """Return the reason to reject a cross-site request or an unknown Host, or an empty string if it is allowed."""
     host, origin = _header(scope, b"host").lower(), _header(scope, b"origin").lower()
     if scope["method"] == "POST" and (not origin or _header(scope, b"sec-fetch-site") not in ("", "same-origin")):
         return "actions must be submitted from this server's own pages"

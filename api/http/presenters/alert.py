@@ -17,7 +17,7 @@ class AlertPresenter(Presenter[Alert]):
         return self.ready.reason == "Watching"
 
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
-        """List the problems that the alert is tracking, and when each one's notification is due."""
+        """List the problems that the alert is tracking, along with the time at which each notification is due."""
         status = self.resource.status
         rows: list[Row] = [
             (_link(problem.resource), problem.reason, self._due(problem.due_at)) for problem in status.problems

@@ -1,4 +1,4 @@
-"""The presenter base class, which is also the default for kinds without their own presenter."""
+"""The presenter base class, which also serves as the default for kinds that have no dedicated presenter."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ Tiers = Mapping[str, str]
 """Maps each pool to its fixed tier, which holds the pool's registered nodes."""
 NO_TIERS: Tiers = {}
 RUNTIME_REASONS = ("ReconcileFailed", "Paused", "Deleting")
-"""Ready reasons that have the same meaning for every kind. Their messages follow the resource name as a predicate."""
+"""Ready reasons that have the same meaning for every kind.
+
+Their messages complete a sentence that starts with the resource's name.
+"""
 COMMON_STATUS_FIELDS = {
     "Phase": ("phase",),
     "Address": ("address",),
@@ -58,7 +61,10 @@ class Sources(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The kind-specific part of `why`. Empty `steps` suggest `describe`; `sentence` overrides the default summary."""
+    """The kind-specific part of the `why` report.
+
+    If `steps` is empty, the report suggests `describe`. A non-empty `sentence` overrides the default summary.
+    """
 
     sections: Sequence[Section]
     steps: tuple[str, ...] = ()
@@ -96,7 +102,10 @@ class Presenter(Generic[R]):
         return self.ready.message
 
     def has_subject(self) -> bool:
-        """Return True if the Ready message stands alone ("3 of 4 jobs running"), False if it follows the name."""
+        """Return True if the Ready message has a grammatical subject, as in "3 of 4 jobs running".
+
+        Otherwise, the message completes a sentence that starts with the resource's name.
+        """
         return isinstance(self.resource, Defined)
 
     def predicate(self) -> str:
@@ -163,7 +172,10 @@ class Presenter(Generic[R]):
         return f"{self.title}{colon} {message}{period}"
 
     def status_row(self) -> tuple[str, str, str, str]:
-        """Return the name and Ready condition for a related resource's report. Unlike `ready`, keeps a stale reason."""
+        """Return the name and Ready condition, for listing this resource in another resource's report.
+
+        Unlike `ready`, the row includes the reason even if it is stale.
+        """
         name = Link(self.resource.ref, self.title)
         ready = conditions.find(self.resource.status.conditions, "Ready")
         if ready is None:
@@ -172,7 +184,7 @@ class Presenter(Generic[R]):
         return (name, ready.status if is_current else "Unknown", ready.reason, shortened(ready.message))
 
     def more_facts(self) -> Iterable[Fact]:
-        """Yield extra facts for the web page, which shows any whose label is not already in `facts`."""
+        """Yield extra facts for the web page, which skips any whose label already appears in `facts`."""
         yield from self.common_facts()
         if isinstance(requirements := getattr(self.resource.spec, "requirements", None), PartialRequirements):
             yield Fact("Requests", format_requirements(requirements.model_dump(by_alias=True, exclude_none=True)))

@@ -73,7 +73,7 @@ def _disadvantage(best: Mapping[str, float], other: Mapping[str, float]) -> str:
 
 
 def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
-    """Return the owner's last spec change before the job was placed, if it is still in the history."""
+    """Return a timeline entry for the owner's last spec change before placement, if it is still in the history."""
     for generation in generations.of(tx, job.owner) if job.owner else ():
         if generation.at is not None and generation.at <= before:
             verb = "created" if generation.number == 1 else "applied"

@@ -58,5 +58,5 @@ class InterruptionPresenter(Presenter[Interruption]):
 
 
 def cause_row(cause: DrainPresenter | InterruptionPresenter) -> tuple[str, ...]:
-    """Return a row with the cause's name, progress and stated reason."""
+    """Return a row with the name, progress and stated reason of a drain or interruption."""
     return (Link(cause.resource.ref), cause.summary().detail, cause.resource.spec.reason)

@@ -30,7 +30,7 @@ OUTPUT_LINES = 5
 MAX_RUNS = 5
 RUN_PROBLEMS = ("RunFailed", "RunMissed")
 NON_CAPACITY_REASONS = ("NoProgram", "NoImage", "NotShared")
-"""Reasons for which more capacity would not help: the nodes that have capacity are missing something else."""
+"""Unschedulable reasons that more capacity would not fix: some nodes have enough, but fail another requirement."""
 
 
 class JobPresenter(Presenter[Job]):
@@ -125,7 +125,10 @@ class JobPresenter(Presenter[Job]):
         return f"will not restart until you run `rmctl start {job_display_name(self.resource.name)}`"
 
     def _cron_detail(self, cron: Clock) -> str:
-        """Describe a cron job in its own time zone, as in `next run 14:15; last run took 41s`. May be empty."""
+        """Describe a cron job's runs, as in `next run 14:15; last run took 41s`, or return an empty string.
+
+        Times are in the schedule's time zone.
+        """
         schedule, pid, reason = self.resource.spec.schedule, self.resource.status.pid, self.ready.reason
 
         def local(at: float) -> str:
@@ -330,7 +333,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
 
 
 def launch_sections(tx: Tx, job: Job) -> list[Section]:
-    """Describe the cloud instance that the job, its move or its update is waiting for, and any failed launches."""
+    """Describe any failed launches, and the cloud instance that the job needs in order to start, move or update."""
     if (awaited := machines.awaited_node(tx, job)) is not None:
         return [*machines.launch_sections(tx, awaited), machines.backoffs_for(tx, job)]
     if _is_unschedulable(job) or moves.lacks_target(job):
@@ -349,14 +352,17 @@ def exit_cells(instance: Instance) -> tuple[str, ...]:
 
 
 def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
-    """Return the last lines of output from `attempt`, or from the latest attempt if it is None."""
+    """Return the last lines of output from the given attempt, or from the latest one if `attempt` is None."""
     tail = next((tail for tail in nodes.list_log_tails(tx, job.uid) if attempt in (None, tail.attempt)), None)
     lines = tail.text.decode("utf-8", "replace").splitlines()[-OUTPUT_LINES:] if tail else []
     return Section("output", f"Last output from attempt {tail.attempt if tail else 0}", tuple(lines), is_output=True)
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
-    """Suggest commands. An unresponsive node comes first: nothing else helps until it recovers or is marked lost."""
+    """Suggest the commands to run next.
+
+    An unresponsive node takes priority, because nothing else helps until it recovers or is declared lost.
+    """
     name = job_display_name(job.name)
     node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
     ready = conditions.find(job.status.conditions, "Ready")
@@ -397,13 +403,13 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
 
 
 def _has_nodes(tx: Tx, pool: str) -> bool:
-    """Return True if the pool has any nodes. Lists the nodes only if the pool has no capacity."""
+    """Return True if the pool has any nodes. Capacity is checked first, which usually avoids listing the nodes."""
     has_capacity = any(capacity for capacity, _ in ledger.rollup(tx, pool).values())
     return has_capacity or any(node.spec.pool == pool for node in resources.list_all(tx, "node"))
 
 
 def _add_capacity_command(tx: Tx, name: str) -> str:
-    """Return the command that adds capacity. A pool with only fixed tiers grows only when another machine joins."""
+    """Return the command that adds capacity. If all of the pool's tiers are fixed, a new machine has to join it."""
     pool = resources.find(tx, Ref("pool", name))
     fixed = pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
     return f"rmctl node join NAME --pool {name}" if fixed else f"rmctl edit pool/{name}"

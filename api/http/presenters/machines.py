@@ -29,7 +29,7 @@ def mark_lost_command(node: str) -> str:
 
 
 def awaited_node(tx: Tx, job: Job) -> Node | None:
-    """Return the still-launching node that the job is waiting for: its own, or the target of a move or update."""
+    """Return the node that the job is assigned to or is moving to, if that node is still launching."""
     move = job.status.move
     name = (move.target_node if move is not None and not move.is_finished else None) or job.status.node
     node = resources.by_name(tx, Node, name) if name else None
@@ -90,7 +90,7 @@ def _deadlines(tx: Tx, node: Node) -> tuple[str, ...]:
 
 
 def idle_notice(tx: Tx, node: Node) -> tuple[str, ...]:
-    """Describe when an idle instance will be terminated, or why it is being kept."""
+    """Describe when an idle instance will be terminated, or why it will keep running."""
     since, tier = node.status.idle_since, _tier(tx, node)
     if since is None or tier is None:
         return ()
@@ -123,7 +123,10 @@ def backoffs_for(tx: Tx, job: Job) -> Section:
 
 
 def console(tx: Tx, pool_name: str, node: Node | None = None) -> Section:
-    """Return the last console lines from `node`, or else from an instance whose boot timeout caused a backoff."""
+    """Return the last lines of console output from `node`.
+
+    If there are none, use the output of an instance whose boot timeout caused a backoff.
+    """
     pool = resources.by_name(tx, Pool, pool_name)
     timed_out = {entry.tier for entry in machines.list_unavailable(tx, pool_name) if entry.code == BOOT_TIMEOUT}
     if pool is None or not (timed_out or node):

@@ -52,7 +52,7 @@ class NodePresenter(Presenter[Node]):
         return joined(state, "spare" if self.resource.is_spare else "", *blocks)
 
     def has_subject(self) -> bool:
-        """Messages about a cloud instance's launch already have the instance as their subject."""
+        """Return True for launch messages, whose subject is the cloud instance rather than the node."""
         return self.ready.reason in (*LAUNCH_REASONS, "Provisioning") and self.resource.status.machine is not None
 
     def closed_reasons(self) -> list[str]:
@@ -171,7 +171,7 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
 
 
 def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
-    """Explain that an idle instance is being kept for its volumes. Empty if it is busy or has none."""
+    """Explain that an idle instance is retained because it holds volumes. Empty if it is busy or has no volumes."""
     jobs = () if node.status.idle_since is None else volumes.list_jobs_on(tx, node.name)
     if not jobs:
         return ()

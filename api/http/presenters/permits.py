@@ -30,13 +30,13 @@ def held_by(jobs: Iterable[Job], now: float) -> Section:
 
 
 def relevant_to(tx: Tx, job: Job) -> Section:
-    """List the job's own permit, plus its siblings' permits if it is waiting for them."""
+    """List the job's permit. If the job is waiting for its siblings, also list their permits."""
     busy = job.status.deferred is not None and job.status.deferred.reason == "Busy"
     return held_by([job, *(_siblings(tx, job) if busy else ())], tx.now)
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
-    """Suggest commands for a deferred job. Empty if the job's default suggestions apply."""
+    """Suggest commands for a job whose disruption is deferred. An empty result means that the defaults apply."""
     deferred, name = job.status.deferred, job_display_name(job.name)
     if deferred is None:
         return ()

@@ -53,7 +53,7 @@ class PullRequestPresenter(Presenter[Defined]):
 
 
 def _head(reported: object, expected: object) -> str:
-    """Return the abbreviated head commit, and the expected commit if GitHub has not reported the same one."""
+    """Return the abbreviated head commit, followed by the expected commit if the two differ."""
     actual, wanted = (str(sha or "")[:SHORT_SHA_LENGTH] for sha in (reported, expected))
     return actual if not expected or reported == expected else joined(actual, f"expected {wanted}")
 

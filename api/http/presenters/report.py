@@ -58,7 +58,7 @@ class Section(NamedTuple):
 
 
 class Fact(NamedTuple):
-    """A labelled value. `ref` is the resource that it links to; a `wide` fact gets its own line in the terminal."""
+    """A labelled value, optionally linked to the resource `ref`. In the terminal, a wide fact takes up a whole line."""
 
     label: str
     text: str
@@ -85,7 +85,7 @@ class Report(NamedTuple):
     steps: tuple[str, ...]
     """Suggested commands to run next."""
     steps_after_describe: tuple[str, ...]
-    """`steps`, without the suggestion to run `describe`."""
+    """The same as `steps`, but without the suggestion to run `describe`."""
 
 
 def truncated(rows: Sequence[Row], limit: int) -> tuple[Row, ...]:

@@ -47,7 +47,7 @@ class AdmissionPreview(NamedTuple):
 
 
 def copy_fleet(tx: Tx, services: Services) -> FleetView:
-    """Return a copy of the fleet that is consistent with the draft's snapshot. Must be the first read on `tx`."""
+    """Return a copy of the fleet that is consistent with the draft's snapshot. Call before any other read on `tx`."""
     with services.store.publishing:
         changes.head(tx)  # SQLite takes the snapshot at the first read
         return services.copy_fleet()
@@ -87,7 +87,7 @@ def preview_admission(
                 ]
             case Reservation() as reservation:
                 item["preview"] = reservation_preview = services.preview_reservation(tx, reservation, scratch)
-                if caller.is_limited:  # lists other projects' reservations, which the caller cannot preempt
+                if caller.is_limited:  # hide other projects' reservations, which the caller cannot preempt
                     reservation_preview.pop("preemptible", None)
                 if not reservation_preview.get("fits", True):
                     unplaceable.append(

@@ -65,9 +65,9 @@ class BatchRoutes(RouteGroup):
         # `Threads.write` passes this function to a worker thread, where the store's writer calls it inside a
         # transaction that may be shared with other requests' writes.
         #
-        # It can run more than once: first on a draft if the batch is large, and again after each `Unresolved`, which
-        # requests a result from a definition file (see `_write_resolved` in threads.py). It must therefore have no side
-        # effects outside the store. An exception rolls back all of its writes and becomes the response.
+        # It can run more than once: first on a draft if the batch is large, and again whenever it raises `Unresolved`
+        # because a definition file has to be evaluated (see `_write_resolved` in threads.py). It must therefore have no
+        # side effects outside the store. If it raises, all of its writes are rolled back and the error is the response.
         def apply_and_audit(
             tx: Tx,
         ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str]]:
@@ -188,10 +188,11 @@ def apply(
 ) -> list[writes.WriteResult]:
     """Apply all documents atomically, and return the results in document order.
 
-    The writes are audited as `audited`. `replay` carries them over from the dry run to the real write.
+    If `audited` is set, the writes are recorded in the audit log under that caller. `replay` lets the real write reuse
+    the writes made during prevalidation.
 
-    Raises a single problem with the errors of all documents. Raises Unresolved, with one callback for all documents, if
-    custom kind definitions must be evaluated first.
+    Raises a single Problem that combines the errors of all documents. If custom kind definitions must be evaluated
+    first, raises a single Unresolved whose callback evaluates all of them.
     """
     lookups = References(tx, {submission.ref: submission.spec for submission in submissions}, criteria=criteria)
 
@@ -267,13 +268,13 @@ def result_document(written: writes.WriteResult) -> Document:
 
 
 def _schedule_hint(resource: object) -> str:
-    """Return a hint for a schedule that targets a job: despite its name, it only triggers a reconcile."""
+    """Return a hint for a schedule that targets a job. Such a schedule triggers a reconcile, not a run."""
     jobs = [wakes.key for wakes in resource.spec.wakes if wakes.kind == "job"] if isinstance(resource, Schedule) else []
     return f"this does not start the job: set `schedule` on {jobs[0]} in its bundle instead" if jobs else ""
 
 
 def _with_default_project(document: object, project: str | None) -> object:
-    """Return the document with the batch's project filled in, unless it already specifies one."""
+    """Return the document with the batch's project filled in, unless the document already specifies a project."""
     if project is None or not isinstance(document, dict):
         return document
     metadata = document.get("metadata")

@@ -169,12 +169,12 @@ class ResourceRoutes(RouteGroup):
             audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
             return written, show(tx, written.resource), pause_warnings(tx)
 
-        rehearse = (
+        prevalidate = (
             kind_of(request).name in limits.ALWAYS_PREVALIDATED
             or len(await messages.body(request)) > limits.SMALL_BODY_BYTES
         )
         written, document, pause_notices = await self._threads.write(
-            write_and_audit, dry_run=options.dry_run, prevalidate=rehearse
+            write_and_audit, dry_run=options.dry_run, prevalidate=prevalidate
         )
         code = 201 if written.outcome == "created" else 200
         response = await self._respond(
@@ -283,7 +283,10 @@ def unchanged(document: Document) -> Document:
 
 
 def kind_of(request: Request) -> Kind:
-    """Return the path's kind. Raises a 404 if it is unknown, or is cluster-scoped but the path has a project."""
+    """Return the kind named in the path.
+
+    Raises a 404 problem if the kind is unknown, or if it is cluster-scoped and the path includes a project.
+    """
     plural = request.path_params["plural"]
     kind = kind_of_plural(plural)
     if kind is None:

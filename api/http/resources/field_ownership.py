@@ -85,7 +85,10 @@ def _value_at(document: Mapping[str, Any], path: merge.Path) -> Any:
 
 
 def after_apply(owners: Owners, manager: str, desired: Document, taken: Iterable[merge.Path] = ()) -> Owners:
-    """Return the owners after an apply: `manager` owns what it applied, and other managers lose the `taken` fields."""
+    """Return the field owners after an apply.
+
+    The applying manager owns every field in `desired`, and the other managers lose the paths in `taken`.
+    """
     paths = tuple(taken)
     others = {name: merge.without_paths(fields, paths) for name, fields in owners.items() if name != manager}
     return {**others, manager: merge.select_paths(desired, merge.leaves(desired))}

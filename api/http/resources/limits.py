@@ -13,27 +13,33 @@ from rmctl.resources.names import Ref
 
 MAX_JOBS = 50_000
 MAX_PLANNED_JOBS = 20_000
-"""Applies to requests that also preview each job's placement."""
+"""The job limit for requests that also preview each job's placement."""
 MAX_JOB_MIB = 256
 SMALL_DOCUMENTS = 32
 SMALL_JOBS = 64
 SMALL_JOB_BYTES = 256 * 1024
 SMALL_BODY_BYTES = 16 * 1024
-"""Applies to single-resource writes."""
+"""A single-resource write with a larger body is prevalidated."""
 ALWAYS_PREVALIDATED = ("reservation", "template")
-"""A rejected reservation must not wait for the writer, and a template can affect any number of bundles."""
+"""Kinds that are prevalidated regardless of size.
+
+A reservation that will be rejected must not wait for the writer, and a template can affect any number of bundles.
+"""
 SPLIT_HINT = "split the documents across several requests"
 
 
 class Size(NamedTuple):
-    """`job_bytes` is the total size of the job entries, counting each entry once per job it expands to."""
+    """The size of an expanded request. `job_bytes` counts each job entry once for every job that it expands to."""
 
     jobs: int
     job_bytes: int
 
 
 def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
-    """Raise a 413 problem if the expanded specs exceed the write limit or, with `planned`, the preview limit."""
+    """Return the size of the expanded specs, or raise a 413 problem if it exceeds a limit.
+
+    If `planned` is true, the lower job limit for placement previews applies.
+    """
     size = measure(specs)
     limit = MAX_PLANNED_JOBS if planned else MAX_JOBS
     if size.jobs > limit:

@@ -138,7 +138,7 @@ def _node_of(status: Document | None) -> str:
 
 
 def check_revision(tx: Tx, revision: int | None, *, exact: bool) -> None:
-    """Raise a 410 problem if the snapshot is older than `revision` or, with `exact`, is at a different revision."""
+    """Raise a 410 problem if the snapshot is older than `revision`. If `exact` is true, it must not be newer either."""
     if revision is None:
         return
     check_not_future(tx, revision)

@@ -1,4 +1,4 @@
-"""`GET …/jobs/NAME/log`: serves a job's output, including after it has exited.
+"""`GET …/jobs/NAME/log`: serves a job's output, even after the job has exited.
 
 The store holds the last 64 KiB of the two most recent instances. Everything else is read from the nodes in chunks.
 """
@@ -29,7 +29,7 @@ from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 
 POLL_SECONDS = 0.5
-"""New output does not change any revision, so it must be polled for."""
+"""The polling interval for new output. Output does not change any revision, so it cannot be watched."""
 OVERLAP_BYTES = 1024
 """How much of the previously sent output is used to find the resume point in newer output."""
 GAP_NOTICE = b"[rmctl: output skipped: the job is writing more than 64 KiB per second]\n"
@@ -51,7 +51,7 @@ class LogOptions:
     gap_mark: str = ""
     """A client-chosen gap marker. It is followed by the number of missing bytes (0 if unknown) and a newline."""
     timestamps: bool = False
-    """Only nodes have per-line timestamps. The stored tail has none."""
+    """Whether to include per-line timestamps. They are available from nodes, but not from the stored tail."""
 
 
 @dataclass(frozen=True)
@@ -245,7 +245,7 @@ def read_query(query: Mapping[str, str], now: float) -> LogOptions:
 
 
 def select_sources(sources: list[Source], attempt: int | str | None, running: str | None) -> list[Source]:
-    """Return the requested instances, oldest first. `previous` selects the latest instance that is not `running`."""
+    """Return the requested instances, oldest first. "previous" selects the latest instance that is not running."""
     match attempt:
         case "all":
             return sources
@@ -267,7 +267,7 @@ def _title(source: Source) -> bytes:
 
 
 def _source_headers(selected: list[Source], options: LogOptions) -> dict[str, str]:
-    """Return the response headers. `Truncated` marks a response with only the tail, and `Bytes` is the full size."""
+    """Return the response headers. If only the tail is sent, they mark it as truncated and give the full size."""
     if len(selected) != 1:
         return {}
     source = selected[0]

@@ -33,7 +33,10 @@ class OutputUnavailable(Exception):
 
 
 def gap(count: int, mark: str, *, line_open: bool) -> bytes:
-    """Return a marker for `count` missing bytes (0 if unknown): `mark` and the count, or else a readable notice."""
+    """Return the marker for a gap of `count` bytes (0 if unknown).
+
+    This is the client's `mark` followed by the count, or a human-readable notice if the client did not choose a mark.
+    """
     if mark:
         return f"{mark} {count}\n".encode()
     line = b"[rmctl: %d bytes of output skipped: no longer retained on the node]\n" % count

@@ -38,7 +38,10 @@ class CatalogPreviews:
         self._thread = ThreadPoolExecutor(1, "http-catalog")
 
     def is_allowed_for(self, caller: Caller) -> bool:
-        """Return True if the caller could apply a pool. Lookups require this, as they use the server's credentials."""
+        """Return True if the caller may look up catalogs.
+
+        Lookups use the server's credentials, so they require permission to apply a pool.
+        """
         may_apply = roles.allows(caller, roles.permission_for(f"{ROOT}/batch", "POST")) and not caller.is_limited
         return self._preview is not None and may_apply
 

@@ -32,9 +32,9 @@ MAX_EVENTS = 10_000
 
 @dataclass(frozen=True)
 class Scope:
-    """Selects the records of one resource, of one project plus the cluster-scoped kinds, or of everything.
+    """Selects records by resource or by project. A project's scope also includes the cluster-scoped kinds.
 
-    Records that the caller cannot see are always excluded.
+    If neither is set, all records are selected. Records that the caller cannot see are always excluded.
     """
 
     caller: Caller
@@ -62,7 +62,7 @@ class RecordRoutes:
         ]
 
     async def events(self, request: Request) -> Response:
-        """List events, newest first. With `watch`, list them oldest first and then stream new ones."""
+        """List events, newest first. For a watch request, list them oldest first and then stream new ones."""
         query = request.query_params
         ref = _read_ref(query.get("for", ""), query.get("project", ""))
         limit = queries.number(query, "limit")
@@ -89,7 +89,7 @@ class RecordRoutes:
         return messages.json_response(_list("EventList", items, head))
 
     async def effects(self, request: Request) -> Response:
-        """List effects, newest first. With `uid`, list one resource's effects, oldest first."""
+        """List effects, newest first. If the query has a `uid`, list only that resource's effects, oldest first."""
         uid = request.query_params.get("uid")
         scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
 
@@ -126,7 +126,7 @@ class RecordRoutes:
         *,
         shape: Callable[[Document], Document | None] = lambda document: document,
     ) -> AsyncIterator[bytes]:
-        """Stream `first`, then the events after `position`, skipping any for which `shape` returns None."""
+        """Stream the events in `first`, then those after `position`. `shape` can return None to skip a new event."""
         loop = asyncio.get_running_loop()
         deadline = None if seconds is None else loop.time() + seconds
 

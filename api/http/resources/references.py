@@ -33,7 +33,7 @@ RUNNING_PHASES = ("starting", "running")
 class References:
     """Resolves a spec's references, first against the current batch and then against the store.
 
-    `criteria` are the IDs that rankings may use.
+    `criteria` lists the criterion IDs that a pool's ranking may use.
     """
 
     def __init__(self, tx: Tx, batch: Mapping[Ref, Document] | None = None, *, criteria: Collection[str] = ()) -> None:
@@ -86,7 +86,10 @@ class References:
 
 
 class AffectedJob(NamedTuple):
-    """`job` is the display name, such as `ch-1/primary/web`. `volumes` are deleted along with the job."""
+    """A job that a write affects.
+
+    `job` is its display name, such as `ch-1/primary/web`. `volumes` lists the volumes that are deleted along with it.
+    """
 
     job: str
     node: str
@@ -158,7 +161,7 @@ def _jobs_on_deselected_nodes(tx: Tx, service: AnyResource) -> Iterator[Affected
 
 
 def stopped_jobs(tx: Tx, written: AnyResource) -> tuple[str, ...]:
-    """Return the display names of the jobs (a bundle's, or the job itself) that were stopped with `rmctl stop`."""
+    """Return the display names of the jobs stopped with `rmctl stop`. `written` is either a bundle or a single job."""
     jobs = resources.children(tx, written.uid) if written.ref.kind == "bundle" else (written,)
     return tuple(
         job_display_name(job.name) for job in jobs if isinstance(job, Job) and job.document.get("active") is False
@@ -205,7 +208,7 @@ def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
 
 
 def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
-    """Return a warning if a restored bundle's jobs had volumes. Jobs that are still stopping lose their data too."""
+    """Warn that a restored bundle's volumes will be empty, including those of jobs that are still stopping."""
     if restored.ref.kind != "bundle":
         return ()
     retained = {job.name for job in _jobs(tx, restored.uid) if not job.deleting}

@@ -124,9 +124,9 @@ def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem |
 
 
 def check_deletion(tx: Tx, live: AnyResource, *, now: bool = False) -> None:
-    """Raise Problem if the resource is a job (which its bundle owns) or is still in use.
+    """Raise Problem if the resource is still in use, or if it is a job, which can only be deleted through its owner.
 
-    Jobs do not block the deletion of a cloud node, because they are moved before it is terminated, unless `now` is set.
+    A cloud node's jobs are moved before it is terminated, so they block its deletion only if `now` is true.
     """
     if isinstance(live, Job):
         name, owner = job_display_name(live.name), live.belongs_to

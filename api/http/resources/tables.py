@@ -60,7 +60,8 @@ def single_row_table(
 ) -> Document:
     """Render a single resource as a Table whose row includes a `sentence`. A watch bookmark has no rows.
 
-    `facts` adds the details that `describe` shows, for callers that can read the resource but not its report.
+    If `facts` is true, the row also includes the details that `describe` shows. This is for callers that can read the
+    resource but not its report.
     """
     metadata: Document = {"resourceVersion": document["metadata"].get("resourceVersion", "")}
     if "name" not in document["metadata"]:

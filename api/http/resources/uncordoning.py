@@ -26,11 +26,14 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 UNCORDONED_ANNOTATION = "rmctl/uncordoned"
-"""The time of the last uncordon. Always written, to conflict with a reconcile about to terminate the instance."""
+"""The time of the last uncordon.
+
+Every uncordon writes it, which forces a conflict with any concurrent reconcile that is about to terminate the instance.
+"""
 
 
 class Outcome(NamedTuple):
-    """What the uncordon means for one job. `aborts` is the migration to abort, if any."""
+    """The effect of an uncordon on one job. `aborts` is the migration to abort, if any."""
 
     job: Ref
     message: str
@@ -73,7 +76,10 @@ def _write_node(tx: Tx, node: Node, options: WriteOptions) -> None:
 
 
 def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
-    """Yield an outcome for each job in the drain or on the node, by name. After the drain, only for moving jobs."""
+    """Yield an outcome for each job that is part of the drain or is on the node, sorted by name.
+
+    Once the drain has finished, include only the jobs that are still migrating.
+    """
     node = drain.spec.node
     on_node = {claim.owner for claim in ledger.list_allocations(tx, node=node) if claim.owner.kind == "job"}
     drain_jobs = {job_ref(entry.job_id, entry.project): entry for entry in drain.status.jobs}

@@ -32,7 +32,7 @@ ANY_LABELS = Selector()
 class Watch:
     """The options of a watch.
 
-    With `snapshot`, the stream starts with all current resources. Otherwise it starts with the changes after
+    If `snapshot` is true, the stream starts with all current resources. Otherwise it starts with the changes after
     `revision`, or with the next change if there is no revision.
     """
 
@@ -137,7 +137,10 @@ def check_log(tx: Tx, revision: int) -> None:
 
 
 def _event(watch: Watch, position: Position, change: Change) -> tuple[str, Document] | None:
-    """Convert a change to a watch event. Starting or ceasing to match the selectors is reported as ADDED or DELETED."""
+    """Convert a change to a watch event.
+
+    A resource that starts matching the selectors is reported as ADDED, and one that stops matching as DELETED.
+    """
     fields = watch.listing.fields.expressions
     names = Selector(tuple(expression for expression in fields if expression.key != NODE_FIELD))
     if not is_document_selected(change.document, ANY_LABELS, names):

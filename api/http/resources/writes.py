@@ -135,8 +135,9 @@ def apply(
 ) -> WriteResult:
     """Three-way merge the submission with the live resource and this manager's last applied state.
 
-    Raises Problem, with reason Conflict if another manager owns a field that would change. With `yielding`, such a
-    field keeps its value if the manager submits the same value as last time, and is taken over if the value is new.
+    Raises Problem, with reason Conflict if another manager owns a field that would change. If `yielding` is true and
+    this manager has applied the field before, there is no conflict: resubmitting the same value leaves the field
+    unchanged, and submitting a new value takes ownership of it.
     """
     ref = submission.ref
     live = resources.find(tx, ref)
@@ -298,7 +299,7 @@ def _store(
 ) -> tuple[AnyResource, list[str]]:
     """Validate and store a resource, and return it with any warnings. Raises a single problem with all errors.
 
-    `generation` applies only to a new resource. `moved` is whether the spec changed, or None if not yet known.
+    `generation` applies only to a new resource. `moved` indicates whether the spec changed; if None, it is computed.
     """
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
@@ -404,7 +405,7 @@ def _affected_jobs(tx: Tx, live: AnyResource, written: AnyResource, lookups: Loo
     is_bundle = live.ref.kind == "bundle"
     if written.generation == live.generation:
         return _warn_of_stopped_jobs(tx, live) if is_bundle and written is live else [], UNINTERRUPTED
-    was_stopped = is_bundle or stopped_jobs(tx, live)  # a job that was stopped before this write
+    was_stopped = is_bundle or stopped_jobs(tx, live)  # for a job, warn only if it was already stopped
     return _warn_of_stopped_jobs(tx, written) if was_stopped else [], interrupted_jobs(tx, written, lookups)
 
 

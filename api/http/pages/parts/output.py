@@ -49,7 +49,7 @@ def _clean(text: str) -> str:
 
 
 def highlight(text: str, query: str, *, only: bool) -> Highlighted:
-    """Highlight matches for `query`. If `only` is set, omit lines that do not match."""
+    """Highlight the matches for `query`. If `only` is true, omit the lines that do not match."""
     if not query:
         return Highlighted(escape(text), 0)
     pattern, lines, matches = re.compile(re.escape(query), re.IGNORECASE), [], 0

@@ -25,7 +25,7 @@ MONTH = Period("30 days", 6 * 3600, 120)
 
 
 class Trend(NamedTuple):
-    """vCPU per time step, oldest first. `drawn` holds the SVG paths for capacity and claimed vCPU."""
+    """A pool's vCPU at each time step, oldest first. `drawn` holds the SVG paths for capacity and claimed vCPU."""
 
     period: str
     label: str
