@@ -12,7 +12,7 @@ class Verb(NamedTuple):
     attribute: str
     summary: str
     own_flags: bool = False
-    """True if the verb defines its own meaning for `--server` and the other global flags."""
+    """True if the verb parses `--server` and the other global flags itself."""
 
 
 GROUPS: dict[str, dict[str, Verb]] = {

@@ -73,13 +73,13 @@ def _fetch_parts(session: Session, secrets: set[str]) -> Iterator[tuple[str, Any
 
 
 def _fetch_resources(session: Session, kind: KindName, secrets: set[str]) -> list[Any]:
-    """Fetch a kind's resources. For custom kinds, redact the fields that their schema or name marks as secret."""
+    """Fetch a kind's resources. For custom kinds, redact fields that are secret according to their schema or name."""
     items = fetch_all(session, kind).items
     if kind in KINDS or not items:
         return items
     try:
         schemas = load_schemas(session, kind.name)[1]
-    except CliError:  # its definition is missing or fails
+    except CliError:  # the kind's definition is missing or fails to load
         schemas = None
     redactor = Redactor(kind.name, schemas)
     redacted_items = [redactor.redact(item) for item in items]
@@ -159,7 +159,7 @@ class Redactor:
         return value
 
     def _redact_field(self, key: str, schema: Schema | bool, value: Any) -> Any:
-        """`schema` may be a boolean, as in JSON Schema. False redacts a value that the model does not describe."""
+        """Redact one field. `schema` is False if the model does not describe it, in which case it is always hidden."""
         if SECRET_FIELD_PATTERN.search(key):
             return self._redact_secret(value)
         if schema is False:

@@ -109,7 +109,7 @@ def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
         return f"template/{name}" if from_template else f"{kind}/{parsed.bundle}"
 
     rows = [(path, value, source(path)) for path, value in leaves(specs.defaulted, "spec")]
-    if parsed.node_service:  # restarted without a limit
+    if parsed.node_service:  # node services have no restart limit
         return rows
     return _with_restart_limit(rows, "spec", specs.defaulted, _find_pool(session, parsed.pool))
 
@@ -118,12 +118,12 @@ ROWS = {"bundle": _bundle_rows, "node-service": _service_rows, "job": _job_rows}
 
 
 def _with_template(rows: list[Row], root: str, name: str, template: Document) -> list[Row]:
-    """Fill in the implicit template: an entry that names none uses the template with its own name, if any."""
+    """Fill in the implicit template. An entry that specifies no template uses the one named after the job, if any."""
     return _fill_unset(rows, (f"{root}.template", name, DEFAULT)) if template else rows
 
 
 def _with_restart_limit(rows: list[Row], root: str, job: Document, pool: Document) -> list[Row]:
-    """Fill in the pool's restart limit for a job that has none of its own, unless the job is never restarted."""
+    """Fill in the pool's restart limit if the job does not set one, unless the job is never restarted."""
     on_failure = job["requirements"]["onRuntimeFailure"]
     if on_failure == "drop":
         return rows
@@ -136,7 +136,7 @@ def _with_restart_limit(rows: list[Row], root: str, job: Document, pool: Documen
 
 
 def _fill_unset(rows: list[Row], replacement: Row) -> list[Row]:
-    """Replace the row that has the same path, if its value is unset."""
+    """Replace the row that has the same path as `replacement`, if that row's value is unset."""
     return [replacement if row[:2] == (replacement[0], None) else row for row in rows]
 
 
@@ -188,7 +188,7 @@ def _find(session: Session, target: Target, project: str) -> Document:
 
 
 def leaves(value: Any, path: str) -> list[tuple[str, Any]]:
-    """Flatten a value into (path, leaf) pairs with paths like `spec.jobs[0].command`, entering lists of objects."""
+    """Flatten a value into (path, leaf) pairs, with paths like `spec.jobs[0].command`. Lists of scalars are leaves."""
     if isinstance(value, dict) and value:
         return [leaf for key, child in value.items() for leaf in leaves(child, f"{path}.{key}")]
     if isinstance(value, list) and value and isinstance(value[0], dict):

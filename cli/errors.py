@@ -142,7 +142,10 @@ class Cause(NamedTuple):
 
 
 class ApiStatusError(CliError):
-    """The server returned an error. `EXIT_CODES` maps the HTTP status to an exit code; a corrupt resource exits 5."""
+    """The server returned an error.
+
+    `EXIT_CODES` maps the HTTP status to an exit code, except that a corrupt resource always results in exit code 5.
+    """
 
     def __init__(self, code: int, reason: str, message: str, causes: Sequence[Cause] = (), *, hint: str = "") -> None:
         super().__init__(message, hint=hint)

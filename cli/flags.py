@@ -31,7 +31,7 @@ class Flags(NamedTuple):
 
 
 def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
-    """Split arguments into global flags, the verb, and its arguments. Raises UsageProblem if a flag has no value."""
+    """Split arguments into global flags, the verb, and its arguments. Raises UsageError if a flag has no value."""
     flags, verb, rest = Flags(), None, list[str]()
     queue = list(args)
     while queue:

@@ -12,7 +12,7 @@ from types import TracebackType
 CLOSED_PIPE = 0
 INTERRUPTED = 130
 GC_THRESHOLD = 50_000
-"""Higher than Python's default: a short command keeps nearly all its objects until exit, so collection is wasted."""
+"""Higher than Python's default, since a short-lived command retains nearly all of its objects until it exits."""
 
 
 def main(words: Sequence[str] | None = None) -> int:

@@ -154,7 +154,7 @@ spec:
 
 
 def write(directory: Path, kind: str) -> int:
-    """Write the three files under a directory. Raises UsageProblem if any of them already exists."""
+    """Write the three files under a directory. Raises UsageError if any of them already exists."""
     if not KIND.fullmatch(kind):
         raise UsageError(f'resource-manager "{kind}": must match {KIND.pattern}')
     if find_kind(kind) is not None or kind in RESERVED_NAMES:

@@ -40,7 +40,7 @@ def contexts_file() -> Path:
 def find_context(name: str | None) -> Context:
     """Return the named context, falling back to the current context and then to an empty one.
 
-    Raises UsageProblem if the file is invalid or the context is not defined.
+    Raises UsageError if the file is invalid or the context is not defined.
     """
     path = contexts_file()
     try:

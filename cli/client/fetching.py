@@ -47,7 +47,7 @@ class TableClient(Client):
 
 
 def fetch(session: Session, target: Target) -> Document:
-    """Raises ServerRefused if the resource does not exist."""
+    """Fetch one resource. Raises ApiStatusError if it does not exist."""
     return session.client.get(paths.item(target, target.project or session.project))
 
 
@@ -63,7 +63,7 @@ def fetch_all(
 def select_targets(session: Session, kind: KindName, selector: str) -> list[Target]:
     """Return the project's resources that match a label selector, sorted by name. Prints a notice if none match.
 
-    Raises UsageProblem for an empty selector, which would match everything.
+    Raises UsageError for an empty selector, which would match everything.
     """
     items = _select(session, kind, selector)
     if not items:
@@ -94,9 +94,10 @@ def _select(session: Session, kind: KindName, selector: str) -> list[Document]:
 
 
 def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[Target]:
-    """Resolve arguments to jobs. A bundle expands to its jobs; manually started jobs are included only if `manual`.
+    """Resolve arguments to jobs, expanding each bundle to its jobs.
 
-    Raises UsageProblem if a bundle has no such jobs, and ServerRefused if it does not exist.
+    A bundle's jobs with startMode manual are included only if `manual` is true. Raises UsageError if a bundle has no
+    eligible jobs, and ApiStatusError if it does not exist.
     """
     if find_kind(words[0]) == JOB:
         return jobs(words)
@@ -133,9 +134,9 @@ def table_client(session: Session) -> TableClient:
 def fetch_summaries(
     session: Session, targets: Sequence[Target], query: Mapping[str, str], *, full_objects: bool = False
 ) -> list[Summary]:
-    """Fetch summaries, ordered by target, project and name. Raises ServerRefused.
+    """Fetch summaries, ordered by target, project and name. Raises ApiStatusError.
 
-    With `whole`, each summary includes the full document, which is more expensive than metadata alone.
+    If `full_objects` is true, each summary includes the full document, which is more expensive than metadata alone.
     """
     table_query = {**query, "includeObject": "Object" if full_objects else "Metadata"}
     summaries = []

@@ -27,7 +27,7 @@ from rmctl.resources.version import VERSION
 Document = dict[str, Any]
 RESPONSE_TIMEOUT_SECONDS = 60.0
 LONG_RESPONSE_TIMEOUT_SECONDS = 3600.0
-"""Applies to responses that require a scan of the whole store."""
+"""The timeout for requests that make the server scan the whole store."""
 CHUNK_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
@@ -75,12 +75,12 @@ class Client:
         access: ClientCredentials = ClientCredentials(),
         keepalive_seconds: float = KEEPALIVE_SECONDS,
     ) -> None:
-        """Over TCP, request a keepalive after every `keepalive_seconds` of idle time, for load balancers."""
+        """Over TCP, request a keepalive after `keepalive_seconds` of idle time, to avoid load balancer timeouts."""
         self._keepalive_seconds = keepalive_seconds
         self.address = address
         self.credentials = access
         self._connection: HTTPConnection | None = None
-        self.outcome = ""  # of the last write, such as `unchanged`
+        self.outcome = ""  # the outcome of the last write, such as `unchanged`
         self.is_limited = False
         """True once the server has reported that the token is restricted to specific projects."""
         self.printed_warnings: set[str] = set()
@@ -99,15 +99,14 @@ class Client:
         content_type: str = "application/json",
         timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> Document:
-        """Send a request and return the JSON response. Raises ServerRefused or Unreachable."""
+        """Send a request and return the JSON response. Raises ApiStatusError or Unreachable."""
         response = self._request_on_shared(method, _target(path, query), body, content_type, timeout_seconds)
         data = self._read_body(response)
         document = self._parse_object(data)
         if response.status >= 400:
             raise error_from_status(response.status, document)
-        if (
-            KEEPALIVE_MARK_HEADER in response.headers and document.get("status") == "Failure"
-        ):  # failed after the headers
+        # Once keepalives have started, the status line has been sent, so a later failure is reported in the body.
+        if KEEPALIVE_MARK_HEADER in response.headers and document.get("status") == "Failure":
             raise error_from_status(int(document["code"]), document)
         return document
 

@@ -27,7 +27,10 @@ def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:
 
 
 def resolve_kind(word: str, client: Client) -> KindName:
-    """Like `find_kind`, but include the server's custom kinds, which shadow newer built-ins. Raises UnknownKind."""
+    """Like `find_kind`, but also search the server's custom kinds. Raises UnknownKind.
+
+    A custom kind shadows a built-in kind of the same name, unless that name is reserved.
+    """
     built_in = find_kind(word)
     if built_in is not None and built_in.name in RESERVED_KINDS:
         return built_in

@@ -16,9 +16,10 @@ POLL_SECONDS = 0.1
 
 
 def abort_all(session: Session, reason: str, seconds: float = ABORT_TIMEOUT_SECONDS) -> tuple[int, int]:
-    """Abort every abortable migration and wait up to `seconds`. Return the counts (aborted, still in progress).
+    """Abort every abortable migration, and wait until the aborts complete or the timeout expires.
 
-    Migrations that are still in progress complete when the server next starts.
+    Return the number of migrations that were aborted and the number still in progress. The latter continue when the
+    server next starts.
     """
     abortable = [_target_of(migration) for migration in _active_migrations(session) if _can_be_aborted(migration)]
     for target in abortable:
@@ -42,5 +43,5 @@ def _target_of(migration: Document) -> Target:
 
 
 def _can_be_aborted(migration: Document) -> bool:
-    """A migration has no conditions until its first reconcile."""
+    """Return True if the migration is abortable, or has not been reconciled yet and so has no conditions."""
     return not status(migration).get("conditions") or is_condition_true(migration, "Abortable")

@@ -19,12 +19,12 @@ UNCHANGED = "unchanged"
 
 
 def patch(session: Session, target: Target, spec: dict[str, Any]) -> Document:
-    """Merge-patch a resource's spec and return the updated resource. Raises ServerRefused."""
+    """Merge-patch a resource's spec and return the updated resource. Raises ApiStatusError."""
     return patch_resource(session, target, {"spec": spec})
 
 
 def patch_resource(session: Session, target: Target, body: Document, *, dry_run: bool = False) -> Document:
-    """Merge-patch a resource and return the result. Raises ServerRefused."""
+    """Merge-patch a resource and return the result. Raises ApiStatusError."""
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
     path = paths.item(target, target.project or session.project)
     return session.client.send("PATCH", path, body, query=query, content_type=MERGE_PATCH)
@@ -46,9 +46,9 @@ def print_changed(
     *,
     unchanged: Collection[Target] = (),
 ) -> int:
-    """Print `KIND/NAME DONE` per target (`unchanged` for those in `same`), followed by the suggested next command.
+    """Print each target followed by the text in `done`, and then the suggested next command.
 
-    If an output format is set, print the documents instead.
+    Targets in `unchanged` are reported as "unchanged". If an output format is set, print the documents instead.
     """
     if output_format:
         emit_all(documents, output_format)

@@ -20,7 +20,7 @@ class SchemaSet(NamedTuple):
     schemas: dict[str, Schema]
 
     def of(self, kind: str) -> Schema:
-        """Return a kind's schema. Raises UsageProblem if it has none."""
+        """Return a kind's schema. Raises UsageError if it has none."""
         schema = self.schemas.get(PREFIX + kind)
         if schema is None:
             raise UsageError(f'no schema for "{kind}"')

@@ -35,7 +35,11 @@ class Session:
 
     @cached_property
     def address(self) -> Address:
-        """Taken from --server, RMCTL_SERVER, the context or the default socket. --context overrides RMCTL_SERVER."""
+        """The server's address.
+
+        In order of precedence: --server, RMCTL_SERVER, the context, and the default socket. RMCTL_SERVER is ignored if
+        --context is given.
+        """
         server = self.flags.server
         if server is None and self.flags.context is None:
             server = os.environ.get("RMCTL_SERVER")
@@ -75,7 +79,10 @@ class Session:
         return Client(self.address, ClientCredentials(**credentials))
 
     def _may_use_context_credentials(self) -> bool:
-        """Return True if the context's credentials may be sent: the server is its own, or --context was given."""
+        """Return True if the context's credentials may be sent to the server.
+
+        They are sent only if --context was given, or if the server is the one configured in the context.
+        """
         server = self.context.server
         return self.flags.context is not None or (bool(server) and parse_address(str(server)) == self.address)
 
@@ -87,7 +94,7 @@ class Session:
         return time.time()
 
     def output(self, *allowed: str) -> str:
-        """Return the value of `-o`, which must be empty or one of `allowed`. Raises UsageProblem otherwise.
+        """Return the value of `-o`, which must be empty or one of `allowed`. Raises UsageError otherwise.
 
         For `jsonpath`, the value includes the expression.
         """

@@ -34,13 +34,13 @@ class Target(NamedTuple):
 
 
 def target_named(kind: KindName, name: str, project: str = "") -> Target:
-    """Build a target from a display name. Raises UsageProblem if the name is invalid."""
+    """Build a target from a display name. Raises UsageError if the name is invalid."""
     wire = wire_name(kind, name)
     return Target(kind, wire, project, name if kind.name != JOB.name and wire != name else "")
 
 
 def targets(words: Sequence[str], find: KindResolver) -> list[Target]:
-    """Parse `KIND[,KIND]`, `KIND NAME…`, `KIND/NAME…`, or bare job names. Raises UsageProblem."""
+    """Parse `KIND[,KIND]`, `KIND NAME…`, `KIND/NAME…`, or bare job names. Raises UsageError."""
     if not words:
         raise UsageError("a kind is required, such as `bundles`, `job/NAME` or `resources`")
     if "/" in words[0] or job_key(words[0]):
@@ -106,7 +106,7 @@ def _primary_job_key(name: str) -> JobKey | None:
 
 
 def wire_name(kind: KindName, name: str) -> str:
-    """Return the name as it appears in URLs, where it needs no escaping. Raises UsageProblem if it is invalid."""
+    """Return the name as it appears in URLs, where it needs no escaping. Raises UsageError if it is invalid."""
     if kind.name == JOB.name:
         key = job_key(name) or _primary_job_key(name)
         if key is None:

@@ -1,4 +1,4 @@
-"""Requests that revert resources to earlier specs, and reporting of automatic undos."""
+"""Sends undo requests, and reports the outcome of automatic undos."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ Item = dict[str, Any]
 
 
 def request_undo(session: Session, resources: Sequence[Item], *, dry_run: bool = False) -> Document:
-    """Each of `resources` identifies a resource, and optionally the generation to restore and the one to undo."""
+    """Send an undo request.
+
+    Each item identifies a resource, and may also specify which generation to restore and which to undo.
+    """
     return session.client.send("POST", paths.UNDO, {"resources": list(resources), "dryRun": dry_run})
 
 
 def await_guards(session: Session, guards: Sequence[str], failure: CliError | None, *, whole_apply: bool) -> None:
-    """Report what the undo guards did once the wait for a change has ended, with or without `failure`.
+    """Report what the undo guards did after waiting for a change. `failure` is the error that ended the wait, if any.
 
     Raises Stalled if the change failed, even if the reverted resources are now ready. Otherwise raises `failure`,
     unless the guard shows that it no longer applies.

@@ -43,7 +43,8 @@ def await_ready(
 ) -> list[Document]:
     """Wait for the targets to become ready, and warn about each one that is ready but degraded.
 
-    A canary pause also ends the wait, because it is the caller who must promote it. `past_canary` disables this.
+    A rollout that pauses after its canary also ends the wait, since the caller has to promote it. If `past_canary` is
+    true, keep waiting instead.
     """
     documents = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
     for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
@@ -58,7 +59,7 @@ def await_ready(
 def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float) -> list[Document]:
     """Return each target's document as of when it reached the goal, omitting deleted resources.
 
-    Raises TimedOut, Stalled or ServerRefused.
+    Raises TimedOut, Stalled or ApiStatusError.
     """
     progress = open_progress(live=not session.flags.output)
     tracker = WaitTracker(targets, goal, session.project, progress)
@@ -116,7 +117,7 @@ class WaitTracker:
         ]
 
     def observe(self, change: WatchChange) -> None:
-        """Process a watch event. Raises Stalled if a target is stalled, and ServerRefused if it does not exist."""
+        """Process a watch event. Raises Stalled if a target is stalled, and ApiStatusError if it does not exist."""
         if change.type == "SYNCED":
             self._synced(change.kind, change.project or self.default_project)
             return
@@ -141,7 +142,7 @@ class WaitTracker:
             self._raise_if_stalled(document)
 
     def _synced(self, kind: str, project: str) -> None:
-        """Handle the end of one topic's list. Lists of the same kind in other projects may still be incomplete."""
+        """Handle the end of a topic's initial list. Other projects' lists of that kind may still be incomplete."""
         expected = [key for key in self.pending if key[0] == kind and key[1] in ("", project)]
         for key in expected:
             if key not in self.listed:
@@ -204,7 +205,10 @@ def _empty_pool_hint(job: Document, is_limited: bool) -> str:
 
 
 def _is_blocking(job: Document) -> bool:
-    """A deleted job has a blocker only while an unresponsive node is delaying the deletion."""
+    """Return True if the job is holding up its bundle.
+
+    A job that is being deleted counts only while an unresponsive node is delaying the deletion.
+    """
     return ready(job).reason in BLOCKING_REASONS or blocker(job).get("reason") == "Deleting"
 
 
@@ -329,7 +333,7 @@ READY_OR_PAUSED = ReadyOrPaused("Ready")
 
 
 def parse_goal(text: str) -> Goal:
-    """Parse the value of `--for`. Raises UsageProblem if it is invalid."""
+    """Parse the value of `--for`. Raises UsageError if it is invalid."""
     word, _, rest = text.partition("=")
     if text.lower() == "ready":
         return READY

@@ -136,7 +136,10 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Watch
 
 
 class Outage:
-    """Tracks how long the server has been unreachable. If `report`, prints each outage's start and end on stderr."""
+    """Tracks how long the server has been unreachable.
+
+    If `report` is true, the start and end of each outage are printed on stderr.
+    """
 
     def __init__(self, session: Session, *, report: bool = True) -> None:
         self._session = session
@@ -182,6 +185,6 @@ def _stream(
 
 
 def _read_changes(type_: str, topic: Topic, response: Document) -> Generator[WatchChange, None, None]:
-    """`response` is a list, a single object, or a Table of either."""
+    """Yield a change for each resource in the response, which is a list, a single object, or a Table of either."""
     for summary in read_table(response, topic.kind.name):
         yield WatchChange(type_, topic.kind.name, summary)

@@ -113,7 +113,10 @@ def apply(
 def _await_apply(
     session: Session, items: Sequence[Item], guards: Sequence[str], timeout_seconds: float, *, undo_on_failure: bool
 ) -> None:
-    """Wait and report. The server undoes a failed change whether or not this command is still running."""
+    """Wait for the applied resources and report the outcome.
+
+    The server undoes a failed change whether or not this command is still running.
+    """
     failure: Stalled | TimedOut | None = None
     try:
         await_ready(session, [_target(session, item) for item in items], timeout_seconds)
@@ -316,7 +319,7 @@ def _plan(
     exit_code: bool = False,
     only: Sequence[str] = (),
 ) -> int:
-    """`only` restricts the output to the named jobs; the others still consume capacity."""
+    """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
     output_format = session.output("json", "yaml")
     provisioning: Document = {}
     admission: Document = {}
@@ -344,7 +347,7 @@ def _plan(
 
 
 def _filter_jobs(items: Sequence[Item], only: Sequence[str]) -> list[Item]:
-    """Filter the items down to the named jobs. Raises UsageProblem if a job is not in the files."""
+    """Filter the items down to the named jobs. Raises UsageError if a job is not in the files."""
     known = [_job_name(placement) for item in items for placement in item.get("placements") or ()]
     unknown = next((name for name in only if name not in known), None)
     if unknown is not None:

@@ -240,7 +240,10 @@ def remove(context: typer.Context, name: ContextName) -> int:
 
 
 def _kubeconfig(listener: str, user: str, token: str, authority: str, project: str) -> str:
-    """Render a kubeconfig. kubectl sends no bearer token over plain HTTP, so there it is also embedded in the URL."""
+    """Render a kubeconfig.
+
+    kubectl does not send bearer tokens over plain HTTP, so in that case the token is also embedded in the URL.
+    """
     secure = listener.startswith("https://")
     cluster: dict[str, Any] = {"server": listener}
     account: dict[str, Any] = {"token": token}

@@ -106,7 +106,7 @@ def _find_report(session: Session, target: Target) -> Document:
 
 
 def _may_ask_why(session: Session, target: Target) -> bool:
-    """A project-scoped token can read nodes and pools, but not their `why` reports."""
+    """Return True if the caller may read the `why` report. Node and pool reports require fleet-wide access."""
     return target.kind.namespaced or not session.client.is_limited
 
 
@@ -129,7 +129,7 @@ def _effects(session: Session, document: Document) -> list[Document]:
 
 
 def _runs(session: Session, document: Document) -> list[Document]:
-    """Return the resource's workflow runs. Only custom kinds have any."""
+    """Return the resource's workflow runs. Only custom resources have them."""
     uid, is_built_in = str(metadata(document).get("uid", "")), find_kind(document["kind"]) is not None
     return list(session.client.get(paths.RUNS, {"uid": uid}).get("items", ())) if uid and not is_built_in else []
 
@@ -170,7 +170,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
 
 
 def _pairs(facts: Iterable[Document]) -> list[tuple[str, str]]:
-    """Lay out the cells of the two-column grid, padding with blanks so that each wide fact gets its own line."""
+    """Lay out the cells of the two-column grid, padding with blanks so that each wide fact takes up a whole line."""
     blank, pairs = ("", ""), list[tuple[str, str]]()
     for fact in facts:
         pair = (fact["label"], fact["text"])
@@ -179,7 +179,7 @@ def _pairs(facts: Iterable[Document]) -> list[tuple[str, str]]:
 
 
 def _abbreviate(texts: Iterable[str]) -> list[str]:
-    """Shorten commit hashes, including those in request keys, and run IDs. `-o json` prints them in full."""
+    """Shorten run IDs and commit hashes, including hashes in request keys. `-o json` prints them in full."""
     return [LONG_ID.sub(r"\1\2", text) for text in texts]
 
 

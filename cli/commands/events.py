@@ -143,7 +143,7 @@ def event_lines(
     projects: bool = False,
     min_widths: Sequence[int] = (),
 ) -> list[str]:
-    """Format events as rows of age, severity, type and count, optional project and resource, and message."""
+    """Format events as rows: age, severity, type with repeat count, optionally project and resource, and message."""
     rows = [_cells(event, clock, show_resource=show_resource) for event in events]
     if projects:
         rows = [(*row[:3], str(event.get("project") or "-"), *row[3:]) for event, row in zip(events, rows, strict=True)]

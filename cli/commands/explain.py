@@ -142,7 +142,7 @@ def _inner_object(schemas: SchemaSet, schema: Schema, path: str = "") -> tuple[S
 
 
 def field_rows(schemas: SchemaSet, schema: Schema, prefix: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
-    """Yield an object's fields. With `recursive`, each field is followed by its nested fields."""
+    """Yield an object's fields. If `recursive` is true, each field is followed by its nested fields."""
     for name, field in (schema.get("properties") or {}).items():
         resolved = schemas.resolved(field)
         required = "required" if name in schema.get("required", ()) else ""

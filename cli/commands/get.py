@@ -28,7 +28,7 @@ MISSING = (2, 0.0, "")
 """Sort key that places resources without the field last."""
 RECORDS = ("effects", "effect", "queue", "runs", "run")
 SERVERS = ("servers", "server")
-"""A custom kind with this name takes precedence."""
+"""The names that list servers, unless a custom kind has the same name."""
 
 
 def get(

@@ -70,7 +70,7 @@ def interrupt(
 
 
 def _deadline(text: str) -> dict[str, Any]:
-    """Return the request field for a duration (measured on the server's clock) or a timestamp. Raises UsageProblem."""
+    """Return the request field for a duration (measured on the server's clock) or a timestamp. Raises UsageError."""
     try:
         return {"deadlineSeconds": parse_duration(text, "--in")}
     except UsageError:

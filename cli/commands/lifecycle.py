@@ -79,7 +79,10 @@ def stop(
 
 
 def _describe_remaining_process(session: Session, job: Document) -> str:
-    """Describe what happens to a stopped job's process. A drain terminates it, unless its migration is unabortable."""
+    """Describe what happens to a stopped job's process.
+
+    A drain terminates the process, unless the job's migration is past the point of no return.
+    """
     node, migration = status(job)["node"], status(job).get("migration")
     try:
         move = fetch(session, Target(MIGRATION, str(migration))) if migration else {}

@@ -191,7 +191,7 @@ def _whole_lines(text: str, *, truncated: bool) -> list[str]:
 
 
 def _find_job(session: Session, word: str, role: str | None) -> JobKey:
-    """Resolve a job reference. A bare bundle name means its only job; raises UsageProblem if it has several."""
+    """Resolve a job reference. A bare bundle name refers to its only job. Raises UsageError if there are several."""
     key = JobKey(*parse_job_reference(word, role))
     if key.job:
         return key
@@ -211,7 +211,7 @@ def _find_job(session: Session, word: str, role: str | None) -> JobKey:
 
 
 def _check_bundle(session: Session, name: str, jobs: list[Document]) -> None:
-    """Raise ServerRefused if the bundle does not exist, with a hint if a job has that name."""
+    """Raise ApiStatusError if the bundle does not exist, with a hint if a job has that name."""
     try:
         fetch(session, Target(BUNDLE, name))
     except ApiStatusError as error:
@@ -313,7 +313,7 @@ def _read_stdin() -> str:
 
 
 def _write_output(stream: object, text: str, *, raw: bool) -> None:
-    """Decode base64 output and write it, unchanged if `raw` and otherwise with control characters escaped."""
+    """Decode base64 output and write it to the stream, escaping control characters unless `raw` is true."""
     data = base64.b64decode(text)
     if not data:
         return

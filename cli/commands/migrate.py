@@ -97,7 +97,7 @@ def migrate(
 
 
 def _create(session: Session, spec: dict[str, Any]) -> Target:
-    """Create the migration. Raises ServerRefused, with field names replaced by the corresponding flags."""
+    """Create the migration. Raises ApiStatusError, with field names replaced by the corresponding flags."""
     target = Target(MIGRATION, secrets.token_hex(4))
     document = {"apiVersion": "rmctl/v1", "kind": MIGRATION.name, "metadata": {"name": target.name}, "spec": spec}
     try:
@@ -111,7 +111,7 @@ def _create(session: Session, spec: dict[str, Any]) -> Target:
 
 
 def _follow(session: Session, target: Target, output_format: str) -> int:
-    """Print each phase as it begins, then the outcome. Raises NoPlace and Stalled."""
+    """Print each phase as it begins, then the outcome. Raises UnschedulableError or Stalled."""
     printed: set[tuple[str, str]] = set()
     try:
         for migration in _watch_migration(session, target):
@@ -146,7 +146,7 @@ def _duration(migration_status: Document) -> str:
 
 
 def _watch_migration(session: Session, target: Target) -> Iterator[Document]:
-    """Yield the migration's current state and every later change. Raises ServerRefused if it is deleted."""
+    """Yield the migration's current state and every later change. Raises ApiStatusError if it is deleted."""
     topic = Topic(MIGRATION, {"fieldSelector": f"metadata.name={target.name}"})
     seen = False
     with closing(watch(session, topic, Deadline(None))) as changes:
@@ -159,7 +159,7 @@ def _watch_migration(session: Session, target: Target) -> Iterator[Document]:
 
 
 def _new_lines(migration: Document, printed: set[tuple[str, str]]) -> Iterator[str]:
-    """Yield a line for each phase that began since the last call, and when the current phase's message changes."""
+    """Yield a line for each phase that began since the last call, and for each new message in the current phase."""
     phases = [phase for phase in status(migration).get("phases") or () if phase.get("name") not in ("aborted", "lost")]
     message = ready(migration).message
     for phase in phases:
@@ -171,7 +171,7 @@ def _new_lines(migration: Document, printed: set[tuple[str, str]]) -> Iterator[s
 
 
 def _raise_if_failed(migration: Document) -> None:
-    """Raise NoPlace or Stalled if the job did not move, or is not ready on its new node."""
+    """Raise UnschedulableError or Stalled if the job did not move, or is not ready on its new node."""
     migration_status = status(migration)
     job, reason = f"job/{migration['spec']['job']}", str(migration_status.get("reason") or "no reason was recorded")
     if migration_status.get("reason") == NOT_READY:
@@ -223,7 +223,7 @@ def abort(
 
 
 def _resolve_migration(session: Session, word: str) -> Target:
-    """Resolve a migration name, or a job name to its migration. Raises ServerRefused if the job is not migrating."""
+    """Resolve an argument that names a migration or its job. Raises ApiStatusError if the job is not migrating."""
     match = MIGRATION_NAME.fullmatch(word)
     if match:
         return Target(MIGRATION, match[1])
@@ -235,7 +235,7 @@ def _resolve_migration(session: Session, word: str) -> Target:
 
 
 def _raise_unless_abortable(migration: Document) -> None:
-    """Raise ServerRefused if the migration can no longer be aborted."""
+    """Raise ApiStatusError if the migration can no longer be aborted."""
     abortable = condition(migration, "Abortable")
     if abortable and not is_condition_true(migration, "Abortable"):
         message = f"{title(migration)} cannot be aborted: {abortable.get('message', '')}"

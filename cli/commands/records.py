@@ -177,7 +177,10 @@ def resolve(
 
 
 def _effect_id(session: Session, text: str) -> str:
-    """Return the ID of the unresolved effect with this key. If none has it, text with a colon is taken as an ID."""
+    """Return the ID of the unresolved effect whose key is `text`.
+
+    If there is no such effect and `text` contains a colon, it is assumed to be an ID already.
+    """
     ids = [
         str(effect["id"])
         for effect in session.client.get(paths.EFFECTS).get("items", [])
@@ -255,7 +258,7 @@ def _reject_constant(text: str) -> Any:
 
 
 def _run_id(session: Session, text: str) -> str:
-    """Return the run ID that starts with `text`. Raises UsageProblem unless exactly one does."""
+    """Return the run ID that starts with `text`. Raises UsageError unless there is exactly one match."""
     if not text:
         raise UsageError("RUN: expected a run ID or a prefix of one", hint="rmctl runs")
     ids = [str(run["id"]) for run in session.client.get(paths.RUNS, {"id": text}).get("items", [])]

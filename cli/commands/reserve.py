@@ -34,7 +34,7 @@ class PlacementDecided(JsonPathGoal):
 
 PLACEMENT_DECIDED = PlacementDecided("{.status.conditions[0].type}")
 
-"""Met as soon as the controller has reconciled the reservation."""
+"""The goal that `rmctl reserve` waits for. The first condition appears once the reservation has been reconciled."""
 
 
 def reserve(
@@ -162,7 +162,7 @@ def _device_request(amount: dict[str, Any], selector: str, *, nvlink: bool) -> d
 def _check_flags(
     *, gpus: int | None, gpu_units: int | None, selector: str, nvlink: bool, gang: int | None, domain: str
 ) -> None:
-    """Raise UsageProblem if a flag is used without the flag that it depends on."""
+    """Raise UsageError if a flag is used without the flag that it depends on."""
     if selector and gpus is None and gpu_units is None:
         raise UsageError("--selector requires --gpus or --gpu-units")
     if nvlink and gpus is None:
@@ -172,7 +172,7 @@ def _check_flags(
 
 
 def _milli(vcpu: float) -> int:
-    """Convert vCPUs to millicores. Raises UsageProblem unless the result is a positive integer."""
+    """Convert vCPUs to millicores. Raises UsageError unless the result is a positive integer."""
     milli = round(vcpu * 1000) if isfinite(vcpu) else 0
     if milli < 1 or abs(vcpu * 1000 - milli) > 1e-6:
         raise UsageError(f"--vcpu {vcpu:g}: must be a positive multiple of 0.001")
@@ -180,7 +180,7 @@ def _milli(vcpu: float) -> int:
 
 
 def _whole_seconds(length: str) -> int:
-    """Parse a duration. Raises UsageProblem unless it is a whole number of seconds."""
+    """Parse a duration. Raises UsageError unless it is a whole number of seconds."""
     span = parse_duration(length, "--for")
     if span != int(span):
         raise UsageError(f"--for {length}: must be a whole number of seconds")

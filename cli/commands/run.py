@@ -35,11 +35,11 @@ FINISHED = ("completed", "dropped")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_TIMEOUT_SECONDS = 30.0
 LOG_RETENTION_MIB = 2048
-"""Equal to a node's default log space for all jobs, so that a slow reader of stdout loses no output."""
+"""Matches a node's default total log space, so that no output is lost if stdout is consumed slowly."""
 UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
 """Matches a `${` that is neither escaped nor the start of an address reference."""
 MAX_REPLAY_BYTES = 32 * 1024 * 1024
-"""The maximum amount of output to read again and skip in order to resume after a lost connection."""
+"""Resuming after a lost connection rereads the output from the start, so it is attempted only up to this size."""
 
 
 def run(
@@ -234,7 +234,7 @@ class OutputPrinter:
         self.printed = 0
         self.lost = 0
         self.truncated = False
-        """True if the server's stored output is too incomplete to continue from."""
+        """True if streaming cannot continue, because the server has only part of the output."""
         self.tail_only = False
         """True if only the tail of the output was printed."""
         self.missing = ""

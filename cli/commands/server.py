@@ -168,7 +168,10 @@ def _is_not_listening(error: Unreachable) -> bool:
 
 
 def _has_exited(session: Session, error: Unreachable, pid: object) -> bool:
-    """Return True once the data directory is free. A server closes its listeners first and removes its socket last."""
+    """Return True once the server has released its data directory.
+
+    A server closes its listeners first and removes its socket last, so a refused connection is not enough.
+    """
     if session.address.scheme != "unix" or error.errno != errno.ECONNREFUSED:
         return _is_not_listening(error)
     from rmctl.agent.shim.processes import stat

@@ -80,7 +80,7 @@ def _placed(jobs: list[Document]) -> list[Document]:
 
 
 def _claimed(item: Document) -> float:
-    """Return the claimed fraction of a node or pool, or the vCPUs of a job."""
+    """Return the fraction of a node or pool that is claimed, or the number of vCPUs that a job claims."""
     match item.get("kind"):
         case "node":
             amount = _amount(item, "vcpu")

@@ -1,4 +1,4 @@
-"""The elastic pool demo: pending jobs trigger instance launches, run to completion, and the instances terminate."""
+"""The elastic pool demo, which launches instances for pending jobs and terminates them once the jobs complete."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ Documents = list[dict[str, Any]]
 
 
 def run(*, once: bool = False, data: Path | None = None) -> int:
-    """Return 0 after Ctrl-C or, with `once`, after all instances are terminated. Return 1 if a step times out."""
+    """Run the demo until Ctrl-C and return 0.
+
+    If `once` is true, exit when all instances have been terminated, and return 1 if a step timed out.
+    """
     data_dir = (data or Path(".demo")).absolute()
     address = f"unix:{data_dir}/rmctl.sock"
     parse_address(address)
@@ -109,7 +112,7 @@ def _await_step(session: Session, name: str, step: Callable[[Documents, Document
 
 
 def _requested(jobs: Documents, nodes: Documents) -> str:
-    """Complete once every job is assigned to a node whose instance has yet to launch."""
+    """Return a summary once every job has been assigned to a node, otherwise an empty string."""
     if not jobs or not all(status(job).get("node") for job in jobs):
         return ""
     return f"{len(jobs)} jobs are waiting for {len(nodes)} instances: {_names(nodes)}"

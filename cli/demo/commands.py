@@ -85,7 +85,7 @@ def replay(
 
 
 def _latest_decision_id(session: Session, word: str) -> str:
-    """Return the event ID of a job's latest placement decision. Raises UsageProblem if there is none."""
+    """Return the event ID of a job's latest placement decision. Raises UsageError if there is none."""
     (target,) = named_targets([word], session.kind)
     query = {"for": f"job/{target.name}", "project": target.project or session.project}
     events: list[dict[str, Any]] = session.client.get(paths.EVENTS, query).get("items", [])

@@ -102,7 +102,10 @@ class Ec2:
                     self._processes.stop_node(node)
 
     def _boot(self, instance: Any) -> str | None:
-        """Start an instance's agent and return its node name, or None if it fails or rmctl did not launch it."""
+        """Start an instance's agent and return its node name.
+
+        Return None if the agent fails to start, or if the instance was not launched by rmctl.
+        """
         if not instance.user_data:
             return None
         boot = read_user_data(base64.b64decode(str(instance.user_data)).decode())

@@ -36,7 +36,10 @@ class Pull:
     mends: tuple[str, ...] = ()
     approvals: tuple[str, ...] = ()
     reviews: list[Document] = field(default_factory=list)
-    """Reviews that follow the approvals: `login` (None for a deleted account), `state`, and optionally `commit`."""
+    """Reviews submitted after the approvals.
+
+    Each has a `login` (None for a deleted account), a `state`, and optionally a `commit`.
+    """
     readers: tuple[str, ...] = ()
     """Reviewers without write access to the repository."""
     merged: str = ""
@@ -178,7 +181,7 @@ class FakeGitHub:
         return self._respond(request, {"id": request.path_params["id"], "run_id": number})
 
     async def workflow_run(self, request: Request) -> Response:
-        """A pull request's workflow run has the pull request's number as its ID."""
+        """Return a workflow run. Its ID is the number of its pull request."""
         pull = self._find(request)
         if pull is None:
             return self._error_response(404, "Not Found")
@@ -226,7 +229,7 @@ class FakeGitHub:
         return self._respond(request, {"sha": pull.merged, "merged": True, "message": message})
 
     async def arrange(self, request: Request) -> Response:
-        """Create or update a pull request, and return it with the calls so far. This is not a GitHub route."""
+        """Create or update a pull request, and return it with the API calls made so far. This is not a GitHub route."""
         key = (self._repository(request), request.path_params["number"])
         if request.method == "PUT":
             changes = json.loads(await request.body())

@@ -47,7 +47,7 @@ class MetadataHandler(BaseHTTPRequestHandler):
 
 
 class MetadataServer(ThreadingHTTPServer):
-    """`pages` maps paths to response bodies. Initially, no interruption notice is set."""
+    """A mock metadata server, initially with no interruption notice. `pages` maps paths to response bodies."""
 
     daemon_threads = True
 

@@ -52,7 +52,7 @@ NODES = (
 
 
 class Processes:
-    """Starts the demo's processes and stops them by PID. `report` is called with a line as each becomes ready."""
+    """Starts the demo's processes and stops them by PID. `report` receives a status line when a process is ready."""
 
     def __init__(self, directory: Path, listen: str, report: Callable[[str], None]) -> None:
         self.directory = directory
@@ -75,7 +75,8 @@ class Processes:
     def install_kinds(self, definitions: Iterable[Path]) -> None:
         """Copy the definitions into the demo directory and make it the project root. Call before `start_server`.
 
-        A kind resolves relative paths against its own directory, so the originals would write into the installation.
+        A kind resolves relative paths against its definition's directory, so running the originals would write files
+        into the rmctl installation.
         """
         target = self.directory / ".rm" / "resource-managers"
         target.mkdir(parents=True, exist_ok=True)

@@ -79,7 +79,10 @@ def parse_expectation(text: str) -> Expectation:
 
 
 def run(*, once: bool = False, data: Path | None = None) -> int:
-    """Return 0 after Ctrl-C or, with `once`, if every example reached its expected state. Otherwise return 1."""
+    """Run the demo until Ctrl-C and return 0.
+
+    If `once` is true, exit after applying the examples, and return 1 if any did not reach its expected state.
+    """
     directory = (data or Path(".demo")).absolute()
     address = f"unix:{directory}/rmctl.sock"
     parse_address(address)
@@ -156,7 +159,7 @@ def _reaches_state(session: Session, manifest: Manifest) -> bool:
 
 
 def _wait(session: Session, manifest: Manifest, expected: Expectation) -> dict[str, Any]:
-    """Return the resource once it is in the expected state, or as it is at the timeout. Raises Unreachable."""
+    """Return the resource once it reaches the expected state or the timeout expires. Raises Unreachable."""
     deadline = time.monotonic() + EXAMPLE_TIMEOUT_SECONDS
     path = paths.item(Target(session.kind(manifest.kind), to_wire_name(manifest.name)), session.project)
     with open_progress(lines=False) as progress:
@@ -265,7 +268,7 @@ def _print_suggestions(session: Session, address: str, listen: str, *, forge: bo
 
 
 def print_events(session: Session) -> None:
-    """Follow new events across server restarts, skipping any that repeats its resource's previous event."""
+    """Print new events, even across server restarts. Consecutive duplicates for the same resource are skipped."""
     last: dict[str, tuple[str, str]] = {}
     for event in stream_events(session, None, after=newest_revision(session), report=False):
         name, content = subject(event), (str(event.get("type")), str(event.get("message")))

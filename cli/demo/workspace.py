@@ -21,7 +21,7 @@ PORTS = (8101, 8201, 8301)
 
 
 class Workspace(NamedTuple):
-    """The nodes get addresses in 127.0.`subnet`.0/24, and the server's HTTP API listens on `listen`."""
+    """A demo's network addresses. Its nodes use 127.0.N.0/24, where N is `subnet`. `listen` is the HTTP API address."""
 
     subnet: int
     listen: str
@@ -70,7 +70,7 @@ def _check_ports(subnet: int) -> None:
 
 
 def clear(directory: Path) -> None:
-    """Stop an earlier demo's jobs and remove its files. Raises CliError if the directory is not a demo's."""
+    """Stop an earlier demo's jobs and remove its files. Raises CliError if this is not a demo directory."""
     from rmctl.agent.jobs.cleanup import stop_all
 
     if not directory.exists():

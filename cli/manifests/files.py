@@ -34,7 +34,7 @@ class Source(NamedTuple):
 
     @property
     def is_json(self) -> bool:
-        """Determined by the file extension or, failing that, by the first characters."""
+        """True if the text is JSON, judging by the file extension or, failing that, by the first characters."""
         suffix = os.path.splitext(self.name)[1].lower()  # noqa: PTH122 - pathlib is slower
         if suffix in SUFFIXES:
             return suffix == ".json"
@@ -56,7 +56,7 @@ def sources(names: list[str], *, recursive: bool = False) -> Iterator[Source]:
 
 
 def _read_directory(directory: Path, recursive: bool) -> Iterator[Source]:
-    """Skip hidden files and directories, where editors, git and macOS store files that are not manifests."""
+    """Read a directory's manifests, skipping hidden entries, which typically belong to editors, git or macOS."""
     entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
     visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
     files = [path for path in visible if path.suffix.lower() in SUFFIXES and path.is_file()]

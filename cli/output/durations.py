@@ -13,7 +13,7 @@ MAX_DURATION_SECONDS = 366 * 86400
 
 
 def parse_duration(text: str, option: str) -> float:
-    """Parse `90s`, `10m` or `1h30m` into seconds. Raises UsageProblem if it is malformed, zero, or over a year."""
+    """Parse `90s`, `10m` or `1h30m` into seconds. Raises UsageError if it is malformed, zero, or over a year."""
     parts = PART.findall(text)
     total = sum(float(number) * SECONDS[unit] for number, unit in parts)
     if "".join(number + unit for number, unit in parts) != text or not 0 < total <= MAX_DURATION_SECONDS:

@@ -48,7 +48,7 @@ def emit_all(documents: Sequence[Document], output_format: str) -> None:
 
 
 def emit_json(document: Any, *, compact: bool = False) -> None:
-    """Print indented JSON, or a single line if `compact`."""
+    """Print indented JSON, or a single line if `compact` is true."""
     use_utf8()
     text = json.dumps(document, ensure_ascii=False, indent=None if compact else 2)
     out(safe_json(text))

@@ -17,7 +17,7 @@ ESCAPED_LETTERS = {"n": "\n", "t": "\t", "r": "\r"}
 
 
 def evaluate(expression: str, document: Any) -> str:
-    """Render an expression against a document. Missing values render as empty strings. Raises UsageProblem."""
+    """Render an expression against a document. Missing values render as empty strings. Raises UsageError."""
     template = expression if "{" in expression else "{" + expression + "}"
     pieces = [(match[1], match[2], match[3], match.start()) for match in PIECE.finditer(template)]
     text, rest = _render(pieces, 0, document, document, nested=False)
@@ -27,7 +27,7 @@ def evaluate(expression: str, document: Any) -> str:
 
 
 def values(path: str, document: Any) -> list[Any]:
-    """Return all the values at a path. Raises UsageProblem."""
+    """Return all the values at a path. Raises UsageError."""
     from jsonpath_rfc9535 import JSONPathError, find
 
     query = _standard_query(path)

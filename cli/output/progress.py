@@ -76,7 +76,11 @@ class LiveProgress(Progress):
 
 
 def open_progress(*, live: bool = True, lines: bool = True) -> Progress:
-    """Return a live view if `live` and both streams are color terminals; otherwise line output if `lines`, or none."""
+    """Return a progress reporter.
+
+    Use a live view if `live` is true and both stdout and stderr are color terminals. Otherwise print one line per
+    change, or nothing if `lines` is false.
+    """
     if live and supports_color() and supports_color(sys.stderr):
         return LiveProgress()
     return LineProgress() if lines else Progress()

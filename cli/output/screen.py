@@ -1,6 +1,6 @@
 """Terminal rendering with `rich`.
 
-Import this module only if `terminal.coloured()` is true.
+Import this module only if `terminal.supports_color()` is true.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def draw_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = None, *, status: int) -> None:
-    """Draw a table, wrapping the last column within its own width. `status` is the index of the True/False column.
+    """Draw a table, wrapping the text in the last column. `status` is the index of the True/False column.
 
-    If the terminal is too narrow for that, the details of unready rows go on separate lines and others are truncated.
+    If the terminal is too narrow for that, the last column is truncated for ready rows, and printed on separate lines
+    for the other rows.
     """
     screen = console()
     cells = [[safe(cell) for cell in row] for row in ([header, *rows] if header else rows)]

@@ -25,7 +25,7 @@ def print_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = No
 
 
 def table_lines(rows: Sequence[Sequence[str]], *, min_widths: Sequence[int] = ()) -> list[str]:
-    """Format one line per row, without padding the last column. `least` sets the leading columns' minimum widths."""
+    """Format one line per row, without padding the last column. `min_widths` applies to the leading columns."""
     cells = [[safe(cell) for cell in row] for row in rows]
     if not cells:
         return []

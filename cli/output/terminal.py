@@ -31,7 +31,7 @@ def safe_lines(text: str) -> str:
 
 
 def safe_json(text: str) -> str:
-    """Like `safe`, but use JSON escapes so that the text stays valid. Newlines are only whitespace, and are kept."""
+    """Like `safe`, but use JSON escapes so that the text stays valid JSON. Newlines are preserved."""
     if text.replace("\n", "").isprintable():
         return text
     return "".join(char if char.isprintable() or char == "\n" else _json_escaped(char) for char in text)

@@ -29,7 +29,10 @@ FLEET_ID_KEY = "fleet"
 
 
 def connect(settings: ServerSettings) -> tuple[Cloud, ...]:
-    """Create clients for the configured clouds, offline. Raises Invalid for a missing SDK or unusable credentials."""
+    """Create clients for the configured clouds, without making any requests.
+
+    Raises Invalid if an SDK is missing or the credentials are unusable.
+    """
     clouds = []
     if settings.aws is not None:
         with _as_settings_error("aws", "boto3"):
@@ -74,7 +77,7 @@ def drivers(
 
 
 def catalog_sources(clouds: Sequence[Cloud]) -> list[CatalogSource]:
-    """Each SDK is imported only if its cloud is configured."""
+    """Return a catalog source for each cloud. An SDK is imported only if its cloud is configured."""
     sources: list[CatalogSource] = []
     for cloud in clouds:
         if cloud.provider == "aws":

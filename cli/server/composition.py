@@ -164,7 +164,7 @@ class Server:
         http = [tcp_socket(http_listener) for http_listener in self._http]
         await asyncio.to_thread(self._store.write, _ensure_default_pool)
         await asyncio.to_thread(self._store.write, partial(experiments.prepare, settings=self._settings))
-        await asyncio.to_thread(self._manager.take_over)  # first, or it would void the definitions' claims
+        await asyncio.to_thread(self._manager.take_over)  # must run first, or it would void the definitions' claims
         await asyncio.to_thread(self._definitions.start)
         await asyncio.to_thread(self._audit.prepare)
         await asyncio.to_thread(self._manager.start)
@@ -365,7 +365,7 @@ def _secret_files(store: Store, directory: Path) -> SecretFiles:
 def _authority(
     directory: Path, listeners: list[Listener], public_names: Sequence[str], cluster: Cluster | None
 ) -> Authority | None:
-    """Return the certificate authority if any listener uses TLS. Its library is slow to import, so it loads lazily."""
+    """Return the certificate authority if any listener uses TLS. It is imported lazily because the import is slow."""
     if not any(entry.tls for entry in listeners):
         return None
     from rmctl.api.certificate_authority import Authority

@@ -19,7 +19,7 @@ from rmctl.resources.records.messages import shortened
 
 HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
 REDACTED_FIELDS = (".env", ".parameters", ".files")
-"""Fields whose paths contain one of these have their values hidden, because they may be secret or long."""
+"""A field's value is hidden if its path contains one of these strings, because the value may be secret or long."""
 MAX_VALUE_LENGTH = 40
 Item = dict[str, Any]
 

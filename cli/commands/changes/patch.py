@@ -86,7 +86,7 @@ def edit(
 def _edit_until_stored(session: Session, target: Target, live: Document, path: Path, editor: Sequence[str]) -> str:
     """Reopen the editor until the edit is stored, and return `edited` or `unchanged`.
 
-    Raises the last error if the user saves the same text again or, without a terminal, after the second attempt.
+    Raises the last error if the user saves the rejected text unchanged. Without a terminal, only two attempts are made.
     """
     before = editable(live)
     text = as_yaml(before)
@@ -311,7 +311,7 @@ def _find_resources(session: Session, resource_args: list[str], selector: str) -
 def _check_overwrites(
     target: Target, field: str, current: Mapping[str, str], changes: MetadataChanges, *, overwrite: bool
 ) -> None:
-    """Unless `overwrite` is set, raise ServerRefused if a key already has a different value."""
+    """Unless `overwrite` is set, raise ApiStatusError if a key already has a different value."""
     for key, value in changes.items():
         differs = value is not None and key in current and current[key] != value
         if differs and not overwrite:
