@@ -53,7 +53,7 @@ def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
 def image_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
     """Return the rejections that apply to every instance with the same machine image.
 
-    A missing program is permanent for a machine image. A failed pull expires, since the image may be pushed later.
+    A missing-program rejection never expires. A failed pull does, since the container image may be pushed later.
     """
     return tuple(
         refusal

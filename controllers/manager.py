@@ -25,7 +25,7 @@ from rmctl.store.maintenance import retention
 from rmctl.store.store import Store
 
 SETTINGS = "settings"
-"""The owner of an effects hold that was set by the server's settings, and is released when the setting is removed."""
+"""The owner of an effects hold that comes from the server's settings. Removing the setting releases the hold."""
 
 
 class Manager:
@@ -46,7 +46,7 @@ class Manager:
         scheduling: Scheduling = DEFAULT_SCHEDULING,
         membership: Membership | None = None,
     ) -> None:
-        """With `dry`, effects are recorded but not applied. Without `retention`, finished work is retained forever.
+        """If `dry` is set, effects are recorded but not applied. If `retention` is None, nothing is ever pruned.
 
         A shared store requires a `membership`.
         """

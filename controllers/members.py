@@ -1,4 +1,4 @@
-"""Expands an entry with `count` into jobs that differ only in their names, ports and references to those."""
+"""Expands an entry with `count` into jobs that differ only in their names, ports, and name and port substitutions."""
 
 from __future__ import annotations
 

@@ -43,12 +43,12 @@ class MoveState(NamedTuple):
 
 
 def has_had_turn(phase: MovePhase) -> bool:
-    """Return True if the move has passed the point where it acquires its permit and slot."""
+    """Return True if the move is past the phases in which it acquires a disruption permit and a slot."""
     return phase not in ("pending", "placing", "preparing")
 
 
 def is_committed(strategy: str, phase: str) -> bool:
-    """Return True if the source has been told to stop, after which the move cannot be aborted."""
+    """Return True if the source has been sent a stop command, after which the move cannot be aborted."""
     return phase == "stoppingSource" or (strategy == "stopThenStart" and phase == "startingTarget")
 
 

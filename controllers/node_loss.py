@@ -69,7 +69,7 @@ def unhealthy(nodes: Iterable[Node]) -> Silence:
 
 
 def fenced(start: EffectRecord | None) -> bool:
-    """Return True if the node itself stops the instance before it is declared lost.
+    """Return True if the node's agent stops the job's instance before the node is declared lost.
 
     An instance keeps the `onDisconnect` setting that it was started with. Without a start record, this is False.
     """
@@ -79,6 +79,7 @@ def fenced(start: EffectRecord | None) -> bool:
 def may_replace_lost_instance(rule: str, start: EffectRecord | None) -> bool:
     """Return True if the job's current `onDisconnect` rule allows replacing an instance on a lost node.
 
-    `stop` guarantees that two instances never run concurrently, so it allows this only if the node stops the instance.
+    `stop` guarantees that two instances never run concurrently, so it allows a replacement only if the old instance
+    is fenced.
     """
     return rule == "replace" or (rule == "stop" and fenced(start))

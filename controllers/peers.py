@@ -11,14 +11,14 @@ from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_refer
 
 
 def is_listed_as_ready(job: Job) -> bool:
-    """A stopping instance is no longer the job's current one, so only deletion needs a separate check."""
+    """Return True if the job belongs in a ready list. `is_serving` already excludes stopping instances."""
     return is_serving(job) and not job.deleting and bool(job.status.ports)
 
 
 def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
     """Return the keys of the changed addresses that require a restart. `before` holds the instance's addresses.
 
-    With a reload signal, addresses that appear only in files are rewritten instead.
+    If the job has a reload signal, addresses that appear only in files cause a rewrite instead of a restart.
     """
     return _restarting(spec, changed_peers(spec.peers, before))
 
@@ -42,9 +42,9 @@ def _awaits_address_restart(job: Job) -> bool:
 
 
 def restarts_for_peers(spec: JobSpec, current: Collection[JobSpec], desired: Collection[JobSpec]) -> bool:
-    """Return True if the job must restart because jobs that it references in its bundle change their ports or count.
+    """Return True if the job must restart because a sibling that it references changes its ports or count.
 
-    The collections hold all the bundle's jobs before and after the change. Cron runs are never restarted.
+    `current` and `desired` hold the bundle's jobs before and after the change. Cron runs are never restarted.
     """
     changed = [key for key in spec.peers if _ports(key, spec.role, current) != _ports(key, spec.role, desired)]
     return not spec.is_cron and bool(_restarting(spec, changed))

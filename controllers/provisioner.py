@@ -73,7 +73,7 @@ class Provisioner:
     ) -> Assignment:
         """Find a node for the request, or plan a new instance whose name is derived from `identity`.
 
-        The plan ranks only the `first` best nodes. A `full` plan covers every node, and is slower.
+        The plan ranks only the top N nodes, where N is `first`. If `full` is set, it covers every node, but is slower.
         """
         search = partial(plan, seed=seed) if full else partial(place, seed=seed, first=first)
         result = search(request, fleet, self.policy)
@@ -146,8 +146,8 @@ def new_machine(
 ) -> LaunchRequest:
     """Plan an instance in one of the tier's locations: a subnet, a zone, or "" for any.
 
-    The node name is derived from `identity`, so a repeated reconcile does not launch a second instance. The last
-    argument holds extra fields for the node's spec.
+    The node name is derived from `identity`, so a repeated reconcile does not launch a second instance. `extra_fields`
+    are added to the node's spec.
     """
     planned = planned_shape(shape, tier.machine)
     return LaunchRequest(

@@ -2,8 +2,8 @@
 
 A rollout only assigns specs. Each job then checks the disruption policy before it stops or reloads its instance.
 
-A *group* is the jobs from one entry, or all jobs of a node service. A job has *passed* once it has been ready with its
-group's version for `minReadySeconds`.
+A *group* consists of the jobs from one entry, or all jobs of a node service. A job has *passed* once it has been
+ready with its group's version for `minReadySeconds`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Policy:
     timeout_seconds: float | None = None
     all_at_once: bool = False
     skips_down: bool = False
-    """Do not wait for new jobs, or for jobs that were down on the last good version: their nodes may be at fault."""
+    """Do not wait for new jobs, or for jobs that were already down before the rollout: their nodes may be at fault."""
     watches_new_groups: bool = True
     """Treat the creation of a group as a rollout."""
 
@@ -98,7 +98,7 @@ class Batch:
 def next_batch(
     members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
 ) -> Batch:
-    """Compute the next batch. Jobs left unproven by an earlier version go first, then the rest in `members` order."""
+    """Compute the next batch. Jobs that had not passed on an earlier version go first; the rest keep their order."""
     rollout = _Rollout.resume(members, version, policy, previous, now)
     halt = rollout.find_halt()
     release = [] if halt is not None else [member.name for member in rollout.choose()]
@@ -163,7 +163,7 @@ class _Rollout:
         return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused)
 
     def find_halt(self) -> Halt | None:
-        """Return the reason to halt, if any. A crash is permanent; a stuck or late job halts only until it is ready."""
+        """Return the reason to halt, if any. A crash halts permanently; a stuck or late job, until it becomes ready."""
         if self.progress.halt is not None and self.progress.halt.reason == "Failed":
             return self.progress.halt
         for member in self.watched():
@@ -198,8 +198,9 @@ class _Rollout:
     def releases_down(self, group: str, watched: Sequence[Member]) -> bool:
         """Return True if the group's down jobs should receive the new version now.
 
-        Updating a down job costs no availability, but while the new version is in doubt, it may recover on the old
-        one. It is never held back while an updated job needs a ready peer, since the old version may be the cause.
+        Updating a down job costs no availability. However, the job is held back while the new version is in doubt,
+        since it may still recover on the old version. The exception is when an updated job is waiting for a ready
+        peer, because the old version may be why that peer is down.
         """
         states = {member.state for member in watched}
         if "lastReady" in states:
@@ -262,7 +263,7 @@ class _Rollout:
         return Batch(progress, release, held, waiting_for, min(checks, default=None), canaries)
 
     def awaited(self, unproven: Iterable[Member]) -> tuple[AwaitedJob, ...]:
-        """Return the awaited jobs. A job's timeout starts with the wait, and restarts after waiting for a permit.
+        """Return the awaited jobs. A timeout starts when its job is first awaited, and restarts after a permit wait.
 
         An outdated suspect stays listed until it is released, so that it is not mistaken for a broken node.
         """
@@ -284,7 +285,10 @@ class _Rollout:
         return [member for member in self.members if member.state == "outdated"]
 
     def watched(self) -> list[Member]:
-        """Return the jobs that validate the version. If all were skipped, they are watched until one has passed."""
+        """Return the jobs whose health validates the new version.
+
+        If every job is ignored, all of them are watched until one has passed.
+        """
         current = [m for m in self.members if m.group in self.groups and m.state != "outdated" and not m.exempt]
         watched = [member for member in current if member.name not in self.ignored]
         if watched or self.progress.promoted or self.outdated() or any(map(self.has_passed, current)):
@@ -327,7 +331,7 @@ class _Rollout:
 def _retargeted(
     previous: RolloutProgress, version: Version, members: Sequence[Member], unchanged: Mapping[str, GroupProgress]
 ) -> RolloutProgress:
-    """Start progress for a new target. Changing one group does not release a version that crashed in another."""
+    """Reset the progress for a new target. A halt is preserved if the group that caused it has not changed."""
     halt = previous.halt
     failed = next((member.group for member in members if halt is not None and member.name == halt.job), None)
     protects = failed in unchanged and any(member.group == failed and member.state == "outdated" for member in members)

@@ -30,7 +30,10 @@ def spec_version(spec: JobSpec) -> str:
 
 
 def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
-    """`specs` pairs each outdated job's current and desired spec. Undos and plain restarts skip the canary."""
+    """Build the rollout policy. Undos and plain restarts skip the canary.
+
+    `specs` holds the current and desired spec of each outdated job.
+    """
     update = owner.spec.update
     default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
     has_canary = update.canary > 0 and not change.undo and not all(_is_restart(*pair) for pair in specs)

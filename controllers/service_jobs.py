@@ -63,5 +63,5 @@ def selects(spec: NodeServiceSpec, node: Node, pool: Pool | None) -> bool:
 
 
 def is_present(node: NodeStatus) -> bool:
-    """Return True if the node's agent has connected, and the node has not been terminated or written off."""
+    """Return True if the node's agent has connected, and the node is neither terminated nor permanently lost."""
     return node.terminate is None and not node.given_up and node.phase in ("running", "silent", "lost")

@@ -28,10 +28,10 @@ def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
 def templates_to_enqueue(
     user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Iterable[Template] = ()
 ) -> tuple[Ref, ...]:
-    """Return the templates to enqueue when a user's status is replaced by `status`.
+    """Return the templates to enqueue when a bundle's or node service's status is replaced by `status`.
 
-    A template may have thousands of users, and reads all of them when reconciled. Normal progress is therefore reported
-    only by the user that the template is waiting for.
+    A template may have thousands of users, and reads all of them when reconciled. For normal progress, it is therefore
+    enqueued only by the user that it is waiting for.
     """
     before, project = user.status, user.project or PROJECT
     stages = {_stage(before.rollout), _stage(status.rollout)}

@@ -16,14 +16,14 @@ class RolloutOrigin:
     """The origin of the version that a bundle or node service is rolling out."""
 
     guarded: bool = False
-    """True if `apply --undo-on-failure` wrote the owner or one of its templates, and is still being monitored."""
+    """True if the owner or one of its templates was written by an `apply --undo-on-failure` that is still in effect."""
     undo: bool = False
     """True if the latest write to the owner or its templates was an undo. An undo skips the canary pause."""
     restorable: tuple[ImagePin, ...] = ()
     """For an undo, the image digests of earlier versions, best match first."""
 
     def undone_on_failure(self, on_failure: str) -> bool:
-        """Return True if a failure is undone, given `update.onFailure`. If so, `minReadySeconds` defaults to 30."""
+        """Return True if a failed rollout would be undone automatically. If so, `minReadySeconds` defaults to 30."""
         return not self.undo and (self.guarded or on_failure == "undo")
 
 

@@ -185,9 +185,9 @@ def _provider_state(pool: Pool, troubles: Mapping[str, str]) -> Iterable[Conditi
 
 
 def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff | None:
-    """Return the tier's last launch that was rejected for bad credentials. It is reported even after the backoff ends.
+    """Return the tier's last launch that was rejected for bad credentials.
 
-    It clears once a later launch succeeds, or after an hour without an attempt.
+    The rejection outlasts its backoff. It clears once a later launch succeeds, or after an hour without an attempt.
     """
     last = next((status.refused for status in pool.status.tiers if status.name == tier.name), None)
     backoffs = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code == "CREDENTIALS"]
@@ -206,7 +206,7 @@ def _last_launch(view: PoolView, tier: str | None) -> float:
 
 
 def _is_abandoned(node: Node) -> bool:
-    """Return True if the node's launch failed without a known instance. The node remains in case one appears."""
+    """Return True if the launch failed and no instance is known. The node is retained in case an instance appears."""
     machine = node.status.machine
     return machine is not None and bool(machine.problem) and node.status.phase == "prospective"
 
@@ -370,7 +370,7 @@ def _obstacle(tier: Tier, supply: Supply) -> str:
 
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
-    """Return the CapacityShort reason: the first tier's if every tier has a job-independent one, otherwise NoFit."""
+    """Return the CapacityShort reason. If every tier is blocked for all jobs, use the first one's, otherwise NoFit."""
     policy = policy_of(pool.spec, supply=view.supply)
     reasons = []
     for tier in tiers:

@@ -1,6 +1,7 @@
-"""Reconciles a template, which is validated on apply and becomes ready once its jobs have its current generation.
+"""Reconciles a template, which becomes ready once its current generation has been rolled out to all of its jobs.
 
-Writing a template enqueues the bundles and node services that use it. They enqueue it as their rollouts progress.
+Templates are validated on apply. Writing a template enqueues the bundles and node services that use it, and they in
+turn enqueue the template as their rollouts progress.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class TemplateController:
     kind = "template"
 
     def observe(self, resource: Template, reader: FleetReader) -> Users:
-        """Return the template's users, or none once it is ready, since later rollouts are unrelated to it."""
+        """Return the bundles and node services that use the template. Empty once the template is ready."""
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):
             return ()
@@ -35,7 +36,7 @@ class TemplateController:
         owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs}))
         return [owner for owner in owners if isinstance(owner, Bundle | NodeService)]
 
-    def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
+    def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  facts are not needed
         unfinished = [user for user in view if stage_of(user, resource) != "done"]
         unpaused = [user for user in unfinished if stage_of(user, resource) != "paused"]
         rolling = [user for user in unpaused if stage_of(user, resource) == "rolling"]

@@ -14,10 +14,10 @@ from rmctl.resources.kinds.webhook import Webhook
 class WebhookController:
     kind = "webhook"
 
-    def observe(self, resource: Webhook, reader: FleetReader) -> None:  # noqa: ARG002  the webhook is enough
+    def observe(self, resource: Webhook, reader: FleetReader) -> None:  # noqa: ARG002  nothing to read
         return None
 
-    def decide(self, resource: Webhook, view: None, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
+    def decide(self, resource: Webhook, view: None, facts: Facts) -> Decision:  # noqa: ARG002  facts are not needed
         message = f"is accepting deliveries at /webhooks/{resource.project}/{resource.name}"
         ready = condition("Ready", True, "Receiving", message)
         return Decision(resource.status.model_copy(update={"conditions": (ready,)}))

@@ -24,7 +24,7 @@ from rmctl.store.db.transaction import Tx
 
 @dataclass(frozen=True)
 class BundleChange:
-    """`jobs` holds the existing jobs by name. The rollout restarts the `held` jobs only after the others are ready."""
+    """`jobs` maps names to existing jobs. Jobs listed in `held` restart only after the others are ready."""
 
     expected: tuple[ExpectedJob, ...]
     jobs: Mapping[str, Job]
@@ -64,7 +64,7 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
 def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:
     """Return a copy of the fleet without the allocations that these changed bundles release before placement.
 
-    `view` is a copy of the fleet taken together with the snapshot of `tx`. By default, a new copy is taken.
+    `view` is a copy of the fleet that is consistent with the transaction's snapshot. By default, a new copy is taken.
     """
     reader, view = PlanReader(tx, fleet), fleet.copy_view() if view is None else view
     for bundle in bundles:

@@ -112,7 +112,7 @@ def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader)
 
 
 def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
-    """Warn about the volumes of stopped jobs, which would go unnoticed. A running job's volumes block the drain."""
+    """Warn that stopped jobs will lose their volumes. Running jobs need no warning: their volumes block the drain."""
     node = terms.node
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
         for job in reader.jobs_with_volumes_on(node.name):

@@ -50,7 +50,7 @@ class PlannedFleet:
     budgets: dict[str, SpendBudget] = field(default_factory=dict)
     """The budgets of the pools that would launch instances."""
     advice: tuple[int, object, Advice] | None = None
-    """The cached advice for the last unschedulable job, preceded by the view revision and request that it is for."""
+    """Cached advice for the last unschedulable job, as (view revision, cache key, advice)."""
 
     def add(self, pool: Pool, machine: LaunchRequest, reader: FleetReader) -> NodeView:
         """Add an instance under a new placeholder name, and return its node."""

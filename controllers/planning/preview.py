@@ -83,7 +83,7 @@ class Preview:
     drawn: tuple[str, ...] = ()
     """The equally ranked nodes, including `node`, from which the placer picks at random."""
     machine: str | None = None
-    """The new instance that the job would run on, by its name in the planned fleet."""
+    """The planned fleet's name for the new instance that the job would run on."""
     pulls: str = ""
     """The image that the node must pull first."""
     times: tuple[float, ...] = ()
@@ -91,7 +91,7 @@ class Preview:
     reloads: tuple[str, ...] = ()
     """The changed files, if the job would keep running and be signalled to reload them."""
     warnings: tuple[str, ...] = ()
-    """How the change would disrupt the running instance, or why it would wait. The job is each warning's subject."""
+    """How the change would disrupt the running instance, or why it would wait. Each is printed after the job's name."""
 
 
 def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
@@ -131,7 +131,7 @@ def _suggested(suggestion: Suggestion) -> str:
 def preview(
     tx: Tx, bundle: Bundle, fleet: Fleet, planned: PlannedFleet, *, traced: bool = False
 ) -> tuple[Preview, ...]:
-    """Place the bundle's jobs on `planned` one at a time, claiming its capacity. Unchanged jobs stay on their nodes.
+    """Place the bundle's jobs one at a time, claiming capacity in the planned fleet. Unchanged jobs are not moved.
 
     `planned` comes from `fleet_after`. Jobs that restart last keep their allocations until the others are placed.
     """

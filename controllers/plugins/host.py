@@ -200,7 +200,7 @@ class PluginHost:
             return cached
 
     def _call_rule(self, rule: Rule, request: Request, query: Query, parse: Callable[[Document], T]) -> T:
-        """Call a single rule and return its result. Raises Unanswered if it does not respond."""
+        """Call a single rule and return its result. Raises PluginTimeout if it does not respond."""
         with self._lock:
             suspended = self._suspended_rules(request.pool)
             response = (

@@ -242,7 +242,7 @@ class AgentDriver:
         self.timeout_seconds = seconds
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
-        """Observe from the agent's reports. Unknown while the node is unresponsive; Absent once it is written off."""
+        """Observe the effect from agent reports. On an unresponsive node, it is Unknown until abandoned."""
         if effect.kind == PULL:
             return Absent()  # resending is harmless, and reports the progress
         instance = _instance(effect, reader)
@@ -378,7 +378,10 @@ def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
 
 
 def _is_abandoned(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReader) -> bool:
-    """Return True if an effect on a disconnected node can be abandoned. `hold` and `stop` may retain an instance."""
+    """Return True if an effect on a disconnected node can be abandoned.
+
+    A start on a lost node may have to stay open if the job's `onDisconnect` is `hold` or `stop`.
+    """
     if node.spec.provider != "agent" and node.status.boot_id is None:
         return True  # the cloud instance never booted
     if node.status.phase != "lost":

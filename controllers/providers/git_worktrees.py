@@ -26,7 +26,7 @@ SETTINGS = {
     "core.askPass": "",
     "gc.auto": "0",
     "maintenance.auto": "false",
-    # A definition's address space is limited, and by default git maps entire packs into it.
+    # git inherits the definition process's address space limit, and by default it maps entire packs.
     "core.packedGitWindowSize": "16m",
     "core.packedGitLimit": "128m",
     "pack.threads": "1",

@@ -116,7 +116,7 @@ class GitHub:
         )
 
     async def checks(self, repository: str, sha: str, required: Sequence[str] | None = None) -> Checks:
-        """Return all of a commit's checks, or only the required ones, which count as pending until they appear.
+        """Return all of a commit's checks, or only those in `required`. A missing required check counts as pending.
 
         Different apps and workflows can report checks with the same name, in which case the worst state wins.
         """

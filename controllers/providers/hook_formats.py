@@ -53,7 +53,7 @@ def requests_for(format_: str, query: str, message: Document) -> list[HookReques
 
 
 def _slack(text: str) -> Document:
-    """Slack expands `<!channel>` and `<URL|label>` even without mrkdwn."""
+    """Build a Slack message. The text is escaped, since Slack expands `<!channel>` and links even without mrkdwn."""
     fitted = _fit(text, lambda part: _length(html.escape(part, quote=False)) <= SLACK_MAX_CHARACTERS)
     return {"text": html.escape(fitted, quote=False), "mrkdwn": False, "unfurl_links": False, "unfurl_media": False}
 

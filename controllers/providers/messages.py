@@ -99,7 +99,7 @@ class Attempt:
 class MessageDriver:
     """Retries each message for up to an hour. If a response is lost, the message may arrive twice with the same id.
 
-    Each attempt runs in its own thread, so that a slow destination does not delay others, and has a timeout.
+    Each attempt has a timeout and runs in its own thread, so that a slow destination does not delay others.
     """
 
     provider = PROVIDER
@@ -263,7 +263,7 @@ def _authorization(parts: SplitResult) -> dict[str, str]:
 
 
 def _status_error(status: int, format_: str) -> str:
-    """Describe an error status. The body is omitted, or an alert's author could read from any reachable server."""
+    """Describe an error status. The body is omitted, so that alerts cannot be used to read from internal servers."""
     hint = f'; check that it expects format "{format_}"' if status == http.HTTPStatus.BAD_REQUEST else ""
     return f"the webhook returned {status} {http.client.responses.get(status, '')}".rstrip() + hint
 

@@ -67,15 +67,15 @@ class Label:
 class Facts:
     """The inputs to `decide` other than the resource and its view.
 
-    `now` is a Unix time, and `seed` is random for each reconcile. `excluded` maps nodes whose capacity was claimed
-    concurrently during this reconcile to the reason.
+    `now` is a Unix time, and `seed` is random for each reconcile. `excluded` holds the nodes whose capacity was claimed
+    concurrently during this reconcile, each mapped to the reason.
     """
 
     now: float
     seed: int = 0
     excluded: Mapping[str, str] = field(default_factory=dict)
     conflicts: int = 0
-    """The number of capacity conflicts if the retry limit was reached, else 0. If set, `decide` only reports it."""
+    """The number of capacity conflicts once retries are exhausted, else 0. If nonzero, `decide` just reports them."""
     seen: Document = field(default_factory=dict)
     """The version of the fleet view, which allows the decision to be replayed."""
     clock_set_at: float | None = None
@@ -112,4 +112,4 @@ class Decision:
     remove: bool = False
     """Delete the resource because it is no longer needed."""
     postponed: bool = False
-    """The controller has not acted on the spec yet, so the status, its observed generation and the finalizers stay."""
+    """True if the controller has not acted on the spec yet. The status and finalizers are then left unchanged."""

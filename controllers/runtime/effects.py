@@ -52,12 +52,13 @@ class Posted:
 
 
 class EffectWorkers:
-    """Applies one provider's effects using `workers` threads, so a slow provider delays only its own effects.
+    """Applies one provider's effects on a dedicated thread pool, so that a slow provider delays only its own effects.
 
     A `PostingDriver`'s in-flight commands do not occupy a worker.
 
-    The manager starts and stops it. Every effect is recorded before its driver is called, and is observed before a
-    retry if it may already have been applied. A separate task stores the outcomes, so workers never wait for writes.
+    The manager starts and stops the workers. Every effect is recorded before its driver is called, and is observed
+    before a retry if it may already have been applied. A separate task stores the outcomes, so workers never wait for
+    writes.
     """
 
     def __init__(
@@ -242,7 +243,7 @@ class EffectWorkers:
     def _attempt(
         self, claim: EffectClaim, deleting: Collection[str] | None, began: float
     ) -> tuple[ApplyResult | None, bool]:
-        """Return the result, and True if an earlier attempt had succeeded. A retried effect is observed first.
+        """Return the result, and whether an earlier attempt had already succeeded. A retried effect is observed first.
 
         The result is None if it will arrive asynchronously.
         """

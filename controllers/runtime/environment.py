@@ -87,9 +87,9 @@ class Threads:
 class FifoEvent:
     """An event that wakes its waiters one at a time.
 
-    It is a lock that is held while the event is unset; each waiter acquires it and then releases it for the next.
-    `threading.Event` wakes all waiters simultaneously, which makes writes 50% more expensive with 64 callers. It may be
-    cleared only if there is a single waiter.
+    It is implemented as a lock that is held while the event is unset. Each waiter acquires the lock and then releases
+    it for the next. `threading.Event` wakes all waiters simultaneously, which makes writes 50% more expensive with 64
+    callers. The event may be cleared only if there is a single waiter.
     """
 
     __slots__ = ("_lock", "_open")

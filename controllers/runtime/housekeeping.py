@@ -30,7 +30,7 @@ Chore = Callable[[Tx], Iterable[Callable[[Tx], None]]]
 
 @dataclass(frozen=True)
 class Retention:
-    """Retains `revisions` changes for watches, and finished work for `days`. The check runs periodically."""
+    """The retention policy. `revisions` limits the changes retained for watches; `days`, the age of finished work."""
 
     revisions: int = 50_000
     days: float = 30.0

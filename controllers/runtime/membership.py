@@ -20,14 +20,14 @@ RENEW_SECONDS = 2.0
 
 
 class Membership:
-    """Must be started before any other component claims work, and stopped after all of them."""
+    """The server's lease. Start it before any other component claims work, and stop it last."""
 
     def __init__(self, store: SharedStore, environment: Environment, server: Server) -> None:
         self._store = store
         self._environment = environment
         self.server = server
         self._since = self._renewed_at = -math.inf
-        """The Unix times since which the lease has been held continuously, and at which it was last renewed."""
+        """The Unix times at which the lease was last acquired and last renewed."""
         self._task = PeriodicTask(environment, "membership", self.renew, RENEW_SECONDS)
 
     def start(self) -> None:
@@ -54,7 +54,7 @@ class Membership:
             log.warning("took over from a lost server", server=server.name)
 
     def _renew(self, tx: Tx) -> tuple[float, float, tuple[Server, ...]]:
-        """Renew the lease. After a gap, wait before expiring others, since the database may have been down for all."""
+        """Renew the lease. After a lapse, wait before expiring other servers, in case the database itself was down."""
         since = min(self._since, tx.now) if tx.now < self._renewed_at + LEASE_SECONDS else tx.now
         servers.renew(tx, self.server, self._store.writer.published.number)
         if tx.now - since < LEASE_SECONDS:

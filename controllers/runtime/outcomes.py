@@ -52,7 +52,7 @@ class Outcomes:
     def run(self, claim: QueueClaim, reconcile: Callable[[LogFields], str], tx: Tx | None = None) -> None:
         """Call `reconcile`, which releases the claim and returns its outcome. If it raises, release the claim here.
 
-        `tx` is the transaction that holds a claim without a lease. Errors that abort it are raised, not recorded.
+        For an unleased claim, `tx` is the transaction that holds it. Errors that abort `tx` are raised, not recorded.
         """
         started_at = self._environment.monotonic()
         fields: LogFields = {}

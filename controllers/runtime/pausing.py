@@ -40,7 +40,7 @@ def describe_pause(tx: Tx, resource: Resource[Any, Any]) -> str:
 
 
 def released(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
-    """Return the resources that were paused along with this one. Its first reconcile after resuming enqueues them."""
+    """Return the resources that were paused along with this one, to be enqueued when it resumes."""
     return pauses.paused_with(tx, resource) if was_paused(resource) else ()
 
 

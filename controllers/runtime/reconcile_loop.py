@@ -83,9 +83,9 @@ class ReconcileLoop:
         self._outcomes = Outcomes(environment, self._writer)
         self._trigger = domain.trigger
         self._next_due = -math.inf
-        """The Unix time at which the next key becomes ready. In the past if it is unknown."""
+        """The Unix time at which the next key becomes ready, or a time in the past if that is unknown."""
         self._paused_until = -math.inf
-        """A monotonic time."""
+        """The monotonic time at which the current pause ends."""
         self._poll_at = -math.inf
         """The monotonic time of the next poll, which happens even if no key is known to be ready."""
         self._signal = environment.signal()

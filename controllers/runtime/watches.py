@@ -5,7 +5,7 @@ Both class attributes are optional:
     watches = (Owns(Job, when=summary_changed), Watches(Node))
     hooks = Hooks(removal=release_allocations)
 
-They run in the same transaction as the write, so a crash cannot separate a write from its consequences.
+Watches and hooks run in the write's transaction, so a crash cannot separate a write from its consequences.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ NO_HOOKS: Hooks[Any] = Hooks()
 
 
 def referring(kind: str) -> Callable[[Tx, AnyResource], Iterable[Ref]]:
-    """Return a `Watches` mapper for the resources of `kind` that reference the written one. See `Kind.references`."""
+    """Return a `Watches` mapper that finds the resources of `kind` that reference the written resource.
+
+    See `Kind.references`.
+    """
     return lambda tx, target: (ref for ref in referrers.find(tx, target.ref) if ref.kind == kind)
 
 

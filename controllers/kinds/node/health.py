@@ -61,7 +61,7 @@ class Streak:
 
 
 def observe(node: Node, rules: Health, reader: FleetReader) -> HealthReport:
-    """Gather the evidence. Live instances are read only if there are enough failures to matter."""
+    """Gather the evidence. Live instances are read only if the node is unhealthy or has reached the threshold."""
     since, threshold = _counts_from(node, rules, reader.now), rules.rejection_escalation_count
     refused = (record for record in reader.refusals(node.name, since) if not _is_node_service(record, reader))
     refusals = tuple(map(_rejection, refused))
@@ -169,7 +169,7 @@ def _failure_times(instances: Iterable[Instance]) -> list[tuple[float, str]]:
 
 
 def _find_streak(failures: Iterable[tuple[float, str]], rules: Health, *, distinct: bool) -> Streak | None:
-    """Return the first streak of enough failures within the window. With `distinct`, each job counts once."""
+    """Return the first streak that reaches the threshold in the window. If `distinct` is set, each job counts once."""
     needed, window = rules.rejection_escalation_count, _window(rules)
     recent: list[tuple[float, str]] = []
     for at, job in sorted(failures):
@@ -197,7 +197,7 @@ def _rejection(record: EffectRecord) -> Rejection:
 
 
 def _is_node_service(record: EffectRecord, reader: FleetReader) -> bool:
-    """Return True if the rejected job belongs to a node service, which says nothing about other jobs."""
+    """Return True if the rejected job belongs to a node service. Such rejections do not count against the node."""
     job = reader.find(record.owner)
     return isinstance(job, Job) and job.spec.node_service
 

@@ -1,7 +1,7 @@
 """Tracks the launch of a node's instance until its agent connects.
 
 Every kind of failure becomes a `LaunchFailure`. The node is then unschedulable, so that its jobs are rescheduled. The
-launch is not retried, and `backoff` decides what to avoid next.
+launch is not retried, and `backoff` decides what later launches should avoid.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def _begin(node: Node, view: LaunchView, status: MachineStatus) -> Launch:
 
 
 def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> LaunchFailure | None:
-    """Return the launch's failure, if any. A rejection counts even while an earlier call may still succeed."""
+    """Return the launch's failure, if any. A rejection is a failure even if an earlier call may still succeed."""
     provider, timeout = node.spec.provider, tier.provision_timeout_seconds
     error = effect.error or effect.code or "no reason given"
     if effect.state == "rejected" or (not effect.final and effect.code in REJECTION_CODES):
@@ -98,7 +98,7 @@ def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus
         code = node.annotations.get(END_CODE_ANNOTATION, "TERMINATED")
         return LaunchFailure(code, reason or message, message, accepted=True)
     since, last_attempt_at = status.unreachable_since, effect.started_at or 0.0
-    if since is not None and last_attempt_at - since >= UNREACHABLE_SECONDS:  # time in a backlog proves nothing
+    if since is not None and last_attempt_at - since >= UNREACHABLE_SECONDS:  # queueing time does not count
         return LaunchFailure(UNREACHABLE, error, f"{provider} is not responding: {error}")
     if now < status.ordered_at + timeout or (not effect.final and not effect.attempts):
         return None
@@ -140,7 +140,10 @@ def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatu
 
 
 def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str, now: float) -> Launch:
-    """Report a launch in progress. Jobs leave at the provision timeout; the agent may connect until the grace ends."""
+    """Report a launch in progress.
+
+    Its jobs are rescheduled at the provision timeout, but the agent may connect until the startup grace period ends.
+    """
     timeout_at = status.ordered_at + tier.provision_timeout_seconds
     grace_ends_at = status.ordered_at + tier.startup_grace_seconds
     expired = now >= grace_ends_at

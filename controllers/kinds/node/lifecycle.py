@@ -19,7 +19,7 @@ from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
 from rmctl.resources.values import changed
 
 LOST_ANNOTATION = "rmctl/lost"
-"""The time at which an operator gave up on the node. A later heartbeat overrides it."""
+"""The time at which an operator declared the node lost. A later heartbeat overrides it."""
 BRAKED_POLL_SECONDS = 5.0
 """Polling interval for a silent node that the pool's brake prevents from being declared lost."""
 HEALTHY_POLL_SECONDS = 300.0
@@ -27,7 +27,7 @@ HEALTHY_POLL_SECONDS = 300.0
 NEAR_TIMEOUT_SECONDS = 1.0
 """A node this close to its heartbeat timeout schedules its own check, in case the system clock changes first."""
 DETECTION_SLACK_SECONDS = 2.0
-"""A silence detected within this margin is dated to the timeout. Otherwise it is dated to its detection."""
+"""A timeout detected within this margin is backdated to its expiry. Otherwise the detection time is used."""
 INTERRUPTED = "Interrupted"
 INTERRUPTIONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
 MISMATCHES: dict[DatabaseMismatch, str] = {
@@ -61,9 +61,9 @@ def assess_liveness(
     """Determine whether the node is running, silent or lost. `silence` counts the other nodes in its pool.
 
     Both timeouts run from the last heartbeat, or from the server's start if that is later. A silent node stays silent
-    until its next heartbeat, even across a server restart. It spends the full interval between the two timeouts as
-    silent, even if the clock jumps. If the pool's timeouts were lowered, those known to the node still apply, because
-    its agent uses them to stop jobs.
+    until its next heartbeat, even across a server restart. It stays silent for the full interval between the two
+    timeouts, even if the clock jumps. If the pool's timeouts were lowered, the values last sent to the node still
+    apply, because its agent uses them to stop jobs.
     """
     if facts is None:
         return Liveness("prospective" if node.spec.provider != "agent" else "booting")
@@ -154,7 +154,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
 
 
 def _given_up(node: Node, facts: NodeFacts) -> bool:
-    """Return True if, after its last heartbeat, an operator gave up on the node or its instance was found terminated.
+    """Return True if the node was declared lost by an operator, or found terminated, since its last heartbeat.
 
     Annotations that are not valid timestamps are ignored.
     """

@@ -56,7 +56,7 @@ def is_launch_rejected(effects: Effects) -> bool:
 
 
 def ended_at(effects: Effects, *, has_connected: bool) -> float | None:
-    """Return when the instance was known to be gone. It may have run jobs while its launch was unconfirmed."""
+    """Return when the instance was found to be gone. An instance may have run jobs despite a rejected launch."""
     if has_connected and is_launch_rejected(effects):
         return effects[LAUNCH_KEY].completed_at
     return terminated_at(effects)

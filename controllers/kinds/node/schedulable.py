@@ -13,7 +13,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
-"""The reason as the placer reports it, and its source, which is empty for this controller."""
+"""A reason, as the placer reports it, and its source. The source is empty if this controller set the reason."""
 MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
 """Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 
@@ -29,7 +29,7 @@ def unschedulable_reasons(
 ) -> tuple[Reason, ...]:
     """Return the reasons that derive from the node itself, in a fixed order.
 
-    An instance accepts jobs as soon as it is launched, but not while it is `late`.
+    An instance accepts jobs as soon as it is launched, unless `late` indicates that its launch is overdue or failed.
     """
     reasons: list[Reason] = []
     if liveness.phase in ("silent", "lost") or late:

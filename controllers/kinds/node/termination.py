@@ -52,7 +52,7 @@ def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocatio
 def after_loss(
     node: Node, lost_at: float | None, claims: Sequence[Allocation], keep_seconds: float, now: float, *, reclaimed: bool
 ) -> Terminate | None:
-    """Terminate a lost node's instance after `keep_seconds`, since it may return, or immediately if reclaimed."""
+    """Terminate a lost node's instance. Unless it was reclaimed, first wait `keep_seconds` in case it returns."""
     reclaimed = reclaimed or ENDED_ANNOTATION in node.annotations
     if not is_managed(node) or claims or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
         return None
@@ -76,7 +76,7 @@ def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
 
 
 def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float | None:
-    """Return when the idle timeout expires, or None. A spare has none until it is released or has run a job."""
+    """Return when the idle timeout expires, or None. Spares are exempt until they are released or have run a job."""
     seconds = tier_of(node, pool).idle_seconds
     return None if since is None or node.is_spare or not seconds else since + seconds
 

@@ -40,7 +40,7 @@ class NodeView:
     blocks: Sequence[NoSchedule] = ()
     health: health.HealthReport = health.EMPTY_REPORT
     single_use: Sequence[str] = ()
-    """The node's `singleUse` jobs, after which the instance is terminated."""
+    """The node's `singleUse` jobs. The instance is terminated once they have left."""
     devices: Sequence[Device] = ()
     """The devices as placement currently sees them."""
     effects: Mapping[str, EffectRecord] = field(default_factory=dict)
@@ -58,11 +58,11 @@ class NodeView:
     drain: Drain | None = None
     interruption: Interruption | None = None
     services: Mapping[str, NodeService] = field(default_factory=dict)
-    """Node services, keyed by the name of the job that each has or would have on this node."""
+    """Node services, keyed by the name that each service's job has, or would have, on this node."""
     service_jobs: Collection[str] = ()
     """The names in `services` for which a job exists."""
     volume_jobs: Sequence[Job] = ()
-    """The jobs whose volumes keep its instance from being terminated as idle."""
+    """The jobs whose volumes prevent the instance from being terminated when idle."""
 
     @property
     def pool_spec(self) -> PoolSpec | None:

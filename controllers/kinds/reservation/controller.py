@@ -1,4 +1,4 @@
-"""Reconciles a reservation: books devices and capacity, waits while none is free, and releases them on expiry."""
+"""Reconciles a reservation: books devices and capacity, waits if they are unavailable, and frees them on expiry."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from rmctl.store.db.transaction import Tx
 
 ENDED = "has ended"
 RETRY_SECONDS = 30.0
-"""Retry interval for an unschedulable reservation that nothing else enqueues."""
+"""Retry interval for an unschedulable reservation, in case no event enqueues it."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class ReservationView:
     allocations: Sequence[Allocation] = ()
     fleet: FleetView = field(default_factory=FleetView)
     lost: Collection[str] = ()
-    """The lost nodes among those it has allocations on."""
+    """The lost nodes on which the reservation has allocations."""
     occupied: Occupied = NOTHING_OCCUPIED
     """The capacity that this reservation may preempt."""
     preemption_requests: Sequence[str] = ()
@@ -74,7 +74,7 @@ class ReservationView:
 
 
 def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
-    """Return the reservations on a draining node, which move before the drain's migrations look for targets."""
+    """Return the reservations on a draining node, so that they move before the drain's migrations choose targets."""
     claims = ledger.list_allocations(tx, node=drain.spec.node)
     return [claim.owner for claim in claims if claim.owner.kind == "reservation"]
 
@@ -219,7 +219,7 @@ def _take_over(resource: Reservation, view: ReservationView, preemption_plan: Pr
 def _report_stopping(
     resource: Reservation, allocations: Sequence[Allocation], now: float, jobs: int, victims: Sequence[str]
 ) -> Decision:
-    """Report a booking on which other jobs are still stopping. The last job to stop enqueues the reservation."""
+    """Report a booking that is waiting for preempted jobs to stop. The last job to stop enqueues the reservation."""
     nodes = _nodes(allocations)
     end = allocations[0].ends_at
     owners = f" of {format_names(victims)}" if victims else ""
@@ -367,7 +367,7 @@ def _is_displaced(resource: Reservation, view: ReservationView) -> bool:
 
 
 def _preemptors(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
-    """Return the reservations that have preempted it since its last full booking, or are asking to."""
+    """Return the reservations that are asking to preempt this one, or have done so since its last full booking."""
     before = resource.status.preempted_by if _is_displaced(resource, view) else ()
     return tuple(dict.fromkeys((*before, *(view.preemption_requests if view.allocations else ()))))
 
@@ -425,7 +425,7 @@ def _release(allocations: Sequence[Allocation]) -> tuple[Release, ...]:
 
 
 def _match_spec(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
-    """Return True if the allocations are for the current spec. Another reservation's reconcile may have made them."""
+    """Return True if the allocations match the current spec. Another reservation's batch may have created them."""
     prefix = f"{resource.uid}.{resource.generation}."
     return bool(allocations) and all(allocation.id.startswith(prefix) for allocation in allocations)
 

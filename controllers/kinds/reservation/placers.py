@@ -37,7 +37,7 @@ class PlacerContext:
 
 @dataclass(frozen=True)
 class Placed:
-    """A successful placement. `allocations` are the reservation's own; `claims` also cover the rest of its batch."""
+    """A successful placement. `allocations` belong to this reservation; `claims` cover its whole batch."""
 
     allocations: tuple[Allocation, ...]
     claims: tuple[Reserve, ...]
@@ -86,7 +86,7 @@ class Inline:
 def rebook_in_place(
     reservation: Reservation, placements: Sequence[CurrentPlacement], context: PlacerContext
 ) -> Placed | None:
-    """Rebook the reservation on its current nodes. Return None if it has none or no longer fits there."""
+    """Rebook the reservation on its current nodes. Return None if it is not booked or no longer fits there."""
     if not placements:
         return None
     request = requests.request_of(reservation, context.now, context.excluded)
@@ -113,7 +113,7 @@ class PoolLease:
         return self._batch(reservation, [queued for queued in context.backlog if queued.spec.gang is None], context)
 
     def _batch(self, reservation: Reservation, waiting: list[Reservation], context: PlacerContext) -> Outcome:
-        """Place up to `max_batch` reservations, oldest first and including this one, on the remaining capacity."""
+        """Place a batch of up to `max_batch` reservations, oldest first. The batch always includes this reservation."""
         others = [queued for queued in waiting if queued.uid != reservation.uid]
         position = next((index for index, queued in enumerate(waiting) if queued.uid == reservation.uid), len(others))
         position = min(position, context.scheduling.max_batch - 1)

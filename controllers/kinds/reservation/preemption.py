@@ -33,14 +33,14 @@ class Preemptible(NamedTuple):
     ref: Ref
     claims: tuple[str, ...]
     agreed: bool = False
-    """It has agreed to be preempted by the requesting reservation."""
+    """True if it has agreed to be preempted by the requesting reservation."""
 
 
 class Occupied(NamedTuple):
     """The capacity in a pool that a higher-priority reservation can take."""
 
     reservations: tuple[Preemptible, ...] = ()
-    """Ordered from the last to be preempted to the first."""
+    """In reverse order of preemption: the last entry is preempted first."""
     leaving: tuple[str, ...] = ()
     """Allocations of jobs that are stopping because their reservation has ended."""
 
@@ -58,7 +58,10 @@ class PreemptionPlan(NamedTuple):
 
 
 def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
-    """Return what can be preempted: reservations already being preempted first, then the newest. Skips paused ones."""
+    """Return the preemptible capacity, excluding paused reservations.
+
+    Reservations that are already being preempted are taken first, followed by the newest.
+    """
     allocations = reader.allocations(pool=resource.spec.pool)
     booked: dict[str, list[Allocation]] = {}
     inside: dict[str, list[Allocation]] = {}

@@ -135,7 +135,7 @@ def _holder_jobs(reader: FleetReader, resource: Reservation) -> tuple[Ref, ...]:
 def current_placements(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView
 ) -> tuple[CurrentPlacement, ...]:
-    """Return each member's current placement, those with devices in use first. Empty if the gang has grown."""
+    """Return each member's current placement, listing members with devices in use first. Empty if the gang grew."""
     inside = [claim for name in claims_inside(resource, allocations, fleet) if (claim := fleet.claim(name)) is not None]
     used = {(claim.node, device) for claim in inside for device, _ in claim.devices}
     placements = []

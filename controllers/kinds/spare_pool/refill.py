@@ -16,7 +16,7 @@ MAX_CONCURRENT_LAUNCHES = 10
 
 @dataclass(frozen=True)
 class LaunchObstacle:
-    """Why not all missing spares can be launched. `until` is when the obstacle clears automatically."""
+    """The reason why some spares cannot be launched. `until` is the time at which it clears automatically."""
 
     reason: str
     message: str
@@ -31,7 +31,7 @@ class LaunchObstacle:
 def launch_spares(
     resource: SparePool, status: SparePoolStatus, provisioner: Provisioner | None, nodes: int, count: int, now: float
 ) -> tuple[tuple[LaunchRequest, ...], LaunchObstacle | None]:
-    """Launch up to `count` instances in the pool's first elastic tier, which currently has `nodes` nodes."""
+    """Launch up to `count` instances in the pool's first elastic tier. `nodes` is that tier's current size."""
     if count <= 0:
         return (), None
     if provisioner is None or (tier := provisioner.pool.spec.elastic_tier) is None:

@@ -72,9 +72,10 @@ def deleting(awaited: Sequence[ObservedSpare]) -> tuple[Condition, ...]:
 
 
 def events(resource: SparePool, available: int, failed: int, ended: Sequence[ObservedSpare]) -> tuple[Event, ...]:
-    """Return the events. `found` counts the spares before new launches. An unchanged shortage is not reported again.
+    """Return the events. An unchanged shortage is not reported again.
 
-    `failed` counts the launches that failed since the last reconcile, whose shortage was already reported.
+    `available` is the number of spares before any new launches. `failed` is the number of launches that have failed
+    since the last reconcile; the shortage that they were meant to fill has already been reported.
     """
     target, previous = resource.spec.target_count, resource.status
     new_events: list[Event] = []

@@ -56,6 +56,6 @@ class ObservedSpare:
 
 
 def surplus(spares: Sequence[ObservedSpare], target: int, images: Collection[str]) -> tuple[ObservedSpare, ...]:
-    """Return the spares above the target: coldest first, with ties going to the longest idle."""
+    """Return the spares in excess of the target, ordered by lowest warmth and then by longest idle time."""
     ranked = sorted(spares, key=lambda spare: (spare.warmth(images), spare.last_activity, spare.node.name))
     return tuple(ranked[: max(len(spares) - target, 0)])

@@ -244,7 +244,7 @@ def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], 
 
 
 def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
-    """Return True if the recorded end is still valid. It must be newer than the heartbeat, which a restart resets."""
+    """Return True if the recorded termination is newer than the last heartbeat, which a server restart resets."""
     with suppress(KeyError, ValueError):
         recorded_at = instant(node.annotations[ENDED_ANNOTATION])
         return facts is None or recorded_at > facts.last_heartbeat
@@ -276,7 +276,7 @@ def _settle(tx: Tx, region: RegionListing) -> list[Finding]:
 def _adopt(tx: Tx, region: RegionListing, machine: CloudInstance) -> str:
     """Create a node for the instance, reusing its original name and uid if possible, since its agent uses them.
 
-    If they are taken, the agent is rejected, and the instance is terminated after its startup grace period.
+    If the name or uid is taken, the agent is rejected, and the instance is terminated after its startup grace period.
     """
     uid = machine.effect.partition(":")[0]
     is_name_free = (

@@ -241,7 +241,7 @@ class Aws(Cloud):
             return client
 
     def _template(self, request: MachineRequest) -> Template:
-        """Return the launch template data. Versions are immutable, so retries agree and the cache never expires."""
+        """Return the launch template data. Template versions are immutable, so they are cached indefinitely."""
         reference = request.launch_template
         if reference is None:
             return {}

@@ -50,11 +50,11 @@ class Booting:
     launch: EffectRecord
     provider_id: str
     console_reads_due: int
-    """One read is due halfway through the provision timeout, before the instance can be terminated, and one after."""
+    """The number of reads due so far. One is due at half the provision timeout, and another when it expires."""
 
 
 class BootWatch:
-    """Watches booting instances, with one list call per region that has any."""
+    """Watches booting instances, making one list call per region."""
 
     def __init__(self, store: Store, writer: RetryingWriter, drivers: Sequence[MachineDriver]) -> None:
         self._store = store

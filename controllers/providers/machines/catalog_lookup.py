@@ -106,7 +106,7 @@ def _has_same_image(previous: TierCatalog, query: CatalogQuery) -> bool:
 
 
 def _pinned(previous: TierCatalog, query: CatalogQuery) -> str:
-    """Return the stock image ID pinned for this exact `machine` spec, or "". SSM parameters are never pinned."""
+    """Return the stock image ID that is pinned for this `machine` spec, if any. SSM parameters are never pinned."""
     if previous.query is None or query.image.startswith(SSM_PREFIX) or "image" in previous.problems:
         return ""
     return previous.image if query.image and previous.query.machine == query.machine else ""

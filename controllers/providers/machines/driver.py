@@ -39,7 +39,7 @@ from rmctl.store.environment import Environment
 END = "Terminate"
 """The effect kind for terminations that specify neither the region nor the attempt."""
 SETTLE_SECONDS = 300.0
-"""The longest time that a call with a lost response may take to apply, and its instance to appear in listings."""
+"""The maximum time for a call whose response was lost to take effect, and for its instance to be listed."""
 TOKEN_TTL_SECONDS = 23 * 3600.0
 """How long providers are guaranteed to honour an idempotency token. OCI promises 24 hours from first use."""
 RETRY_SECONDS = 10.0
@@ -250,7 +250,7 @@ class MachineDriver:
         return Deferred(message, min(remaining, RETRY_SECONDS))
 
     def _terminate_one(self, provider_id: str) -> bool:
-        """Terminate one instance. Returns False if the provider does not know it, possibly because it is too new.
+        """Terminate one instance. Returns False if it is not found, which may mean that it is not visible yet.
 
         Raises StillRunning or CallFailed.
         """
@@ -283,7 +283,7 @@ class MachineDriver:
         return None if existing is None else existing.provider_id
 
     def _find_ended(self, effect: EffectRecord) -> str | None:
-        """Return the id of the instance to terminate if it has already ended, or None."""
+        """Return the instance's ID if it is already gone, otherwise None."""
         provider_id = effect.request.get("providerId")
         machine = self._cloud.find(*self._split(provider_id)) if provider_id else None
         return None if machine is None or machine.exists else machine.provider_id
@@ -323,7 +323,7 @@ class MachineDriver:
         return self._environment.monotonic() + self.settle_seconds
 
     def _unsettled_seconds(self, calls: CallHistory) -> float:
-        """Return how long an earlier call may still succeed, assuming that it has ended by now, or 0 if none can."""
+        """Return the seconds during which an earlier call may still take effect. No call may still be in flight."""
         remaining = max(calls.unsettled.values(), default=0.0) - self._environment.monotonic()
         return min(max(remaining, 0.0), self.settle_seconds)
 

@@ -241,7 +241,7 @@ class Oci(Cloud):
             return CapacityReservation(state.lower(), usable, reservation.availability_domain, available)
 
     def _machines(self, region: str, instances: Iterable[Any]) -> tuple[CloudInstance, ...]:
-        """Convert instances. If work requests cannot be read, they are returned without their termination reasons."""
+        """Convert SDK instances. Termination reasons are omitted if the work requests cannot be read."""
         machines, readable = [], True
         for instance in instances:
             ending = self._reasons.get(instance.id)

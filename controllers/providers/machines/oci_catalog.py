@@ -1,6 +1,6 @@
 """Fetches shapes and platform images from OCI Compute.
 
-Its API does not provide prices.
+The Compute API does not provide prices.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class OciCatalog(CatalogSource):
         return {}
 
     def resolve_image(self, query: CatalogQuery) -> str:
-        """Return the latest platform image. Custom images can have the same OS and version, but have a compartment."""
+        """Return the latest platform image. Custom images, which belong to a compartment, are skipped."""
         if query.image not in STOCK_SYSTEMS:
             raise CallFailed("INVALID", f"oci has no stock image {query.image}: use {', '.join(STOCK_SYSTEMS)}")
         system, version = STOCK_SYSTEMS[query.image]
