@@ -1,6 +1,6 @@
 """Ranking criteria.
 
-Each scores a node from 0 to SCALE, and higher is better.
+Each criterion scores a node from 0 to SCALE, and higher is better.
 
 Scores are integers, so sums are exact and the indexed search always agrees with the full plan.
 """

@@ -1,6 +1,6 @@
 """Node filters.
 
-Each returns None to accept a node, or a human-readable reason to reject it.
+Each filter returns None to accept a node, or a human-readable reason to reject it.
 """
 
 # ruff: noqa: ARG001  all filters share one signature
@@ -35,7 +35,7 @@ def first_rejection(request: Request, node: NodeView, context: PlanContext) -> R
 
 
 def list_rejections(request: Request, node: NodeView, context: PlanContext) -> tuple[Rejection, ...]:
-    """Return all rejections for this node; only the first is counted. Plugins run only if all other filters pass."""
+    """Return all rejections for this node. Plugin filters run only if all built-in filters pass."""
     return tuple(_rejections(request, node, context))
 
 

@@ -29,7 +29,7 @@ class Gang(NamedTuple):
 def gang(
     request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int, domain: str = FABRIC, seed: Seed = None
 ) -> Gang:
-    """Place a gang in a single domain if possible, otherwise in few domains. Does not modify the fleet view."""
+    """Place a gang in one domain if possible, otherwise across a small number. Does not modify the fleet view."""
     candidates = [
         candidate
         for value in _list_domains(request, fleet, domain)

@@ -148,7 +148,7 @@ class NodeView:
     def over(self, request: Request) -> NodeView:
         """Return a view of the node that counts only the claims overlapping the request's window.
 
-        If the request starts immediately, jobs that have overrun their window still count.
+        If the request starts immediately, claims of jobs that have overrun their window are counted too.
         """
         if request.service and self.services:
             return self.without_awaited().over(request)

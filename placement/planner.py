@@ -194,7 +194,10 @@ class Cascade:
                 yield Provision(tier.name, machine.shape, machine.zones, machine.violated)
 
     def _is_undercut(self, machine: NewMachine, tier: TierPolicy) -> bool:
-        """Return True if a later tier is cheaper than this substitute, so a small job does not get a huge instance."""
+        """Return True if the instance is a substitute type and a later tier offers a cheaper one.
+
+        This prevents a small job from getting an oversized instance.
+        """
         if not (tier.by_price and machine.is_substitute):
             return False
         later_tiers = self.policy.tiers[self.policy.tiers.index(tier) + 1 :]
@@ -265,7 +268,7 @@ def choose_node(candidates: list[Ranked], ranking: Ranking, seed: Seed) -> Ranke
 
 
 def equal_to_best(candidates: list[Ranked], ranking: Ranking) -> list[Ranked]:
-    """Return the nodes among the first `top_n` that tie with the best on all but the last level."""
+    """Return the top N nodes, where N is `top_n`, omitting any that rank below the best before the last level."""
     return [entry for entry in candidates[: ranking.top_n] if entry.key[:-1] == candidates[0].key[:-1]]
 
 

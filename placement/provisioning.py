@@ -67,7 +67,7 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
 
 
 def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewMachine | None:
-    """Choose zones, avoiding the primary's for a backup if possible. None if a hard zone rule excludes all zones."""
+    """Choose the zones, keeping a backup out of its primary's zones if possible. Return None if no zone is allowed."""
     tier = context.tier
     zones = _allowed_zones(request, context, tier.zones if shape.zones is None else shape.zones)
     if zones is None:
@@ -120,7 +120,8 @@ def _wants_gpus(request: Request) -> bool:
 def _summarize(request: Request, shapes: Sequence[Shape], reasons: Sequence[str]) -> list[str]:
     """Summarize why none of a tier's instance types can be launched, in a few clauses regardless of their number.
 
-    `reasons` has one entry per shape. If there are many, report the first type that would fit, or else the closest.
+    `reasons` has one entry per shape. For a long list, only the first type that would fit is reported or, failing
+    that, the closest match.
     """
     if len(shapes) <= MAX_NAMED_TYPES:
         return list(reasons)

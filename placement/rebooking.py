@@ -62,7 +62,7 @@ def _keep_member(request: Request, placement: CurrentPlacement, fleet: FleetView
 
 
 def _views_with_devices(request: Request, node: NodeView, placement: CurrentPlacement) -> Iterator[NodeView]:
-    """Yield views of the node with more and more devices free, from only those in use up to all of them."""
+    """Yield views of the node that expose progressively more devices, starting with those already in use."""
     if request.want is not None and node.board is not None and not request.lease:
         view = node.over(request)
         for count in range(max(placement.kept, 1), len(placement.devices) + 1):
@@ -80,7 +80,7 @@ class Preemption(NamedTuple):
     leaving: tuple[str, ...]
     """The allocation ids of the stopping jobs."""
     fleet: FleetView
-    """The fleet with both removed, in which the request fits."""
+    """A copy of the fleet without the victims and the stopping jobs, in which the request fits."""
 
 
 def preempt(
@@ -90,7 +90,7 @@ def preempt(
     leaving: Sequence[str],
     at: float,
 ) -> Preemption | None:
-    """Find a minimal set of reservations to preempt. Returns None if the request does not fit even without them all.
+    """Find a minimal set of reservations to preempt. Returns None if even preempting all of them is not enough.
 
     `preemptible` maps each reservation to its allocations, including those of the jobs inside it. Earlier entries are
     preempted last. `leaving` lists the allocations of jobs whose time has expired. `at` is the request's start time.

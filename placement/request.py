@@ -51,7 +51,7 @@ class Request:
     job: str
     amounts: Amounts
     room: Amounts | None = None
-    """The free capacity required, if not `amounts`. The first job of a co-located group needs the group's total."""
+    """The free capacity required, if it differs from `amounts`. A co-located group's first job needs the total."""
     ports: tuple[str, ...] = ()
     group_ports: tuple[str, ...] = ()
     """The ports of the whole co-located group. Set only for the group's first job."""
@@ -89,11 +89,11 @@ class Request:
     end: float | None = None
     """Resources must be free during [`start`, `end`), in Unix seconds. None means unbounded."""
     at_once: bool = True
-    """The job starts as soon as it is placed, so it still conflicts with jobs that have overrun their window."""
+    """True if the job starts as soon as it is placed, and so conflicts with jobs that have overrun their window."""
     service: bool = False
     """True for a node service's job, which runs on the `pin` node even if that node accepts no other jobs."""
     holders: frozenset[str] = frozenset()
-    """The holder names under which a reservation applies to this job: PROJECT/BUNDLE, and the job's own name."""
+    """The holder names that match this job in a reservation: PROJECT/BUNDLE and PROJECT/BUNDLE.ROLE.JOB."""
     want: DeviceRequest | None = field(init=False, repr=False, compare=False)
     """All devices that must be free, or None if no devices are requested."""
 

@@ -43,7 +43,7 @@ def reserved_share(
 ) -> NodeView:
     """Return the node as seen by a job in the reservation, with each reserved resource limited to the reserved share.
 
-    Jobs that have overrun their window still count.
+    Jobs that have overrun their window still count against the share.
     """
     names = {claim.allocation for claim in reserved_claims}
     other_claims = {name: claim for name, claim in node.claims.items() if name not in names}
@@ -78,7 +78,7 @@ def reserved_share(
 
 
 def _is_tolerated(reason: str, tenant: str | None, *, lease: bool) -> bool:
-    """Tolerate the reservation's own dedication, and the cordon on a node that it leases entirely."""
+    """Return True for a dedication to the reservation's tenant, or a cordon on a node that it leases in full."""
     return reason == f"{DEDICATED}{tenant}" or (lease and reason == CORDONED)
 
 

@@ -49,15 +49,15 @@ class Ask:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DeviceRequest:
-    """All device asks of one request. Instances are interned, so cached results can be looked up by identity.
+    """All of a request's device asks. Instances are interned, so cached results can be looked up by identity.
 
-    The first `own` asks belong to the job itself, and the rest to its co-located group.
+    The first N asks, where N is `own`, belong to the job itself. The rest belong to its co-located group.
     """
 
     asks: tuple[Ask, ...]
     own: int
     keys: tuple[str, ...]
-    """Sorted selector keys. If a device has no attribute with a key, the node label with that key is used."""
+    """Sorted selector keys. A key that is not a device attribute is looked up in the node's labels."""
     kinds: tuple[str, ...]
     units: tuple[int, ...]
     """Total requested units per device class."""
@@ -110,7 +110,9 @@ class DeviceVerdict(NamedTuple):
 def match_devices(
     layout: Topology, free: tuple[int, ...], want: DeviceRequest, labels: tuple[str | None, ...], *, binpack: bool
 ) -> DeviceVerdict:
-    """Match a request against devices with `free` units. `labels` holds the node's values for `want.keys`.
+    """Match a request against a node's devices.
+
+    `free` holds each device's free units, and `labels` holds the node's label values for `want.keys`.
 
     Results are cached, and shared by all nodes with the same topology.
     """
@@ -246,7 +248,7 @@ def _explain_unlinked(layout: Topology, want: DeviceRequest, masks: list[int], l
 def _pick_share(
     layout: Topology, free: tuple[int, ...], mask: int, limits: SelectionLimits, *, binpack: bool
 ) -> tuple[int, ...]:
-    """Pick the fullest device that fits (the emptiest unless `binpack`), breaking ties by position.
+    """Pick the fullest device that fits if `binpack` is set, otherwise the emptiest. Ties are broken by position.
 
     Among unused devices, prefer the one that breaks the fewest good links to other unused devices.
     """

@@ -21,7 +21,7 @@ SetRequest = tuple[int, int]
 
 
 def pick_devices(layout: Topology, mask: int, count: int, limits: SelectionLimits = ()) -> tuple[int, ...]:
-    """Return the best `count` candidates. At least one such set must satisfy the limits."""
+    """Return the best set of `count` devices. At least one such set must satisfy the limits."""
     key = ("pick", mask, count, limits)
     picked: tuple[int, ...] | None = layout.memo.get(key)
     if picked is None:

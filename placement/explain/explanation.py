@@ -36,7 +36,7 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
 
 
 def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Return a clause on why the job does not fit in its reservation, or when its next reservation starts, or ""."""
+    """Explain why the job does not fit in its reservation, or when its next one starts. Empty if neither applies."""
     tiers = {tier.name: tier for tier in policy.tiers}
     for share in reserved_shares(request, fleet):
         tier = tiers.get(share.node.tier)

@@ -227,7 +227,10 @@ def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
 
 
 def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
-    """Return the claims large enough to free the missing capacity, or all if time windows or services skew the sums."""
+    """Return the claims that are large enough to free the missing capacity.
+
+    If the node has timed claims or node services, usage is not a simple sum, so all claims are returned.
+    """
     sizes = {claim.amounts for claim in node.claims.values()}
     if not (node.timed or node.services):
         sizes = {size for size in sizes if node.free.plus(size).covers(request.asked)}
@@ -235,7 +238,7 @@ def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Cla
 
 
 def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None]:
-    """Return the suggestion's text and command. A future reservation also conflicts, as a job has no known end."""
+    """Return the suggestion's text and command. Future reservations also conflict, since jobs have no end time."""
     name, now = claim.owner.rpartition("/")[2], request.start
     is_future = claim.start is not None and (now is None or claim.start > now)
     since = f" from {rfc3339(claim.start)}" if is_future and claim.start is not None else ""

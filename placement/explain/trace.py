@@ -67,9 +67,10 @@ class Trace:
 
 @dataclass(frozen=True, slots=True)
 class NodeTrace:
-    """The result for one node: its rejections, starting with the counted one, and its level scores from 0 to 1.
+    """The result for one node: its rejection reasons, and a score from 0 to 1 for each ranking level.
 
-    The verdict `random_candidates` marks the nodes from which the winner was picked at random.
+    Only the first reason is counted in summaries. The verdict `drawn` marks the nodes from which the winner was picked
+    at random.
     """
 
     node: str

@@ -34,7 +34,8 @@ CHUNK_SIZE = 512
 class BucketIndex:
     """Indexes all of a pool's nodes for requests with the same resource types and devices, and optionally ports.
 
-    For device requests, `like` is a representative request: all of them match identically, apart from their windows.
+    For device requests, `like` is a representative request. All requests that share the index match the same devices,
+    and differ only in their time windows.
     """
 
     __slots__ = (

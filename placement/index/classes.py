@@ -10,8 +10,8 @@ from rmctl.placement.node import NodeView
 BucketKey = tuple[str, ResourceVector, ResourceVector, int]
 """A tuple of rejection reason, capacity, usage and topology score.
 
-The reason rejects the node even if it has enough capacity, and is "" if there is none. It may stem from the request's
-own claim, so such nodes are checked individually. Amounts that are not requested are 0.
+A non-empty reason rejects the node even if it has enough capacity. The cause may be the request's own claim, so nodes
+with such a claim are checked individually. Amounts that are not requested are 0.
 """
 
 

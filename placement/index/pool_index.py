@@ -139,7 +139,7 @@ class PoolIndex:
         return node_class
 
     def _track_requirements(self, request: Request) -> None:
-        """Refine the classes by the request's labels and images. Those that no request has used are ignored."""
+        """Split the classes by the request's labels and images. Classes ignore labels and images until requested."""
         labels = request.labels.items() - self._labels
         images = request.images - self._images
         if not labels and not images:

@@ -49,7 +49,7 @@ class RankedClasses(NamedTuple):
 
 
 def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, index: PoolIndex) -> RankedClasses:
-    """Return a tier's ranked classes. The ranking holds for nodes that the request does not treat specially."""
+    """Return a tier's ranked classes. The ranking does not apply to nodes that need individual checks."""
     kind = (
         context.tier.name,
         ranking,

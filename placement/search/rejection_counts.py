@@ -20,9 +20,9 @@ from rmctl.placement.wording import SHARED, outside_tiers, shortage
 
 
 class BucketReasons:
-    """Computes each bucket's rejection reason for one kind of request, ignoring nodes that it treats specially.
+    """Computes each bucket's rejection reason for one kind of request, ignoring nodes that need individual checks.
 
-    Only nodes in `tiers` are counted. None means all nodes, including those in tiers that the policy does not define.
+    Only nodes in `tiers` are counted. If it is None, all nodes are counted, even those in undefined tiers.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ def rejection_counts(reasons: BucketReasons, bucket_index: BucketIndex) -> Rejec
 def count_each_node(
     reasons: BucketReasons, bucket_index: BucketIndex, special: frozenset[str], exclusion: ExclusionCheck
 ) -> Counter[str]:
-    """Count rejections node by node, except for `special`, so that plugins see each node that passes other filters."""
+    """Count rejections node by node, so that plugins see every otherwise feasible node. Skips nodes in `special`."""
     counts: Counter[str] = Counter()
     for name in special & bucket_index.bucket_by_node.keys():
         group, key = bucket_index.bucket_by_node[name]

@@ -20,7 +20,7 @@ from rmctl.placement.wording import no_node_fits
 def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None, first: int = 0) -> Plan:
     """Return the same answer as `plan`, but faster, and without per-node rejections or tier outcomes.
 
-    The plan lists the `first` best nodes. Rejection reasons are counted only if no node fits or `first` is nonzero.
+    The plan lists the top N nodes, where N is `first`. Rejection reasons are counted only if no node fits or N > 0.
     """
     by_tenant = request.tenant is not None and policy.ranking.by_tenant
     if policy.archived or request.pin is not None or by_tenant or _needs_full_plan(request, policy):
@@ -63,7 +63,7 @@ def _plan_from(cascade: Cascade, search: TierSearch, first: int) -> Plan:
 class RejectionCounter:
     """Counts rejections using the pool index, with the same result as checking every node.
 
-    Starts from the cached counts for this kind of request, and corrects them for nodes that it treats specially.
+    It starts from the cached counts for this kind of request, and corrects them for nodes that need individual checks.
     """
 
     def __init__(self, search: TierSearch, cascade: Cascade) -> None:
@@ -71,7 +71,7 @@ class RejectionCounter:
         self.cascade = cascade
 
     def count(self, *, final: bool) -> dict[str, int]:
-        """Return the most common reasons, over all nodes if `final`, and otherwise over the searched tiers only."""
+        """Return the most common reasons. If `final` is set, count all nodes; otherwise, only the searched tiers."""
         search, exclusion, index = self.search, self.search.buckets.exclusion, self.search.buckets.index
         tiers = None if final else frozenset(search.searched)
         reasons = BucketReasons(search.request, search.context, search.policy, tiers)

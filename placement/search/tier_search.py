@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 class TierSearch:
     """Finds a tier's nodes on behalf of the cascade.
 
-    Most nodes are found through their buckets. Nodes that the request treats specially are checked individually. For
-    device requests, nodes with bookings are found through the calendar.
+    Most nodes are found through their buckets, but a few (see `_special_nodes`) are checked individually. For device
+    requests, nodes with bookings are found through the calendar.
     """
 
     def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed) -> None:
@@ -73,12 +73,12 @@ class TierSearch:
         return self.searched.get(tier.name) or self.context._replace(tier=tier)
 
     def ranked(self, first: int) -> list[Ranked]:
-        """Return the best `first` feasible nodes in the searched tiers."""
+        """Return the top N feasible nodes in the searched tiers, where N is `first`."""
         contexts = (self.searched[tier.name] for tier in self.policy.tiers if tier.name in self.searched)
         return list(islice((entry for context in contexts for entry in self._fitting(context, compliant=False)), first))
 
     def _fitting(self, context: PlanContext, *, compliant: bool, only_best: bool = False) -> Iterator[Ranked]:
-        """Return a tier's feasible nodes, best first. With `only_best`, all but the first may be omitted."""
+        """Return a tier's feasible nodes, best first. If `only_best` is set, only the first is guaranteed."""
         special = [entry for entry in self._rank_special(context) if not (compliant and entry.violated)]
         if context.group is not None:
             return iter(special)
@@ -101,7 +101,7 @@ class TierSearch:
 
 
 def _special_nodes(request: Request, fleet: FleetView, index: PoolIndex) -> frozenset[str]:
-    """Return the nodes on which this request behaves differently from other requests of its kind."""
+    """Return the nodes that must be checked individually, because their bucket does not determine the result."""
     time_dependent = index.timed if request.exclusive or request.lease else index.irregular
     sibling_nodes = (name for owner in request.members for name in fleet.nodes_of(owner))
     return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, sibling_nodes)
