@@ -11,13 +11,13 @@ from typing import Any
 
 DEFAULT_POOL = "default"
 DEFAULT_REQUIREMENTS: Mapping[str, Any] = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
-"""Written into each job's spec rather than declared as defaults on `Requirements`. Run fingerprints omit model
+"""These defaults are written into each job's spec rather than declared on `Requirements`. Run fingerprints omit model
 defaults, so a job that sets one of these values explicitly would otherwise get a new fingerprint and restart."""
 MERGED_BY_NAME = ("env", "files")
 
 
 def pool_of(kind: str, spec: Mapping[str, Any]) -> str:
-    """Return the spec's pool, or its default. Empty if the resource does not belong to a single pool."""
+    """Return the spec's pool or the default pool, or "" if the resource does not belong to a single pool."""
     has_default = kind == "bundle" or (kind == "node-service" and not spec.get("pools"))
     pool = spec.get("pool")
     return pool if isinstance(pool, str) else DEFAULT_POOL if has_default else ""

@@ -29,7 +29,7 @@ def field_descriptions(model: type) -> dict[str, str]:
 
 @cache
 def _by_class(module: str) -> dict[str, dict[str, str]]:
-    """Return field docstrings by class. Empty if the source is not installed, which only omits descriptions."""
+    """Return field docstrings by class. If the source is not installed, return {}, and schemas have no descriptions."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except OSError:

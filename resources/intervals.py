@@ -9,7 +9,8 @@ from typing import NamedTuple
 class Hold(NamedTuple):
     """An amount held during [`start`, `end`). None means unbounded.
 
-    The amount belongs to `reservation`, if set. With `inside`, it belongs to a job that uses part of that reservation.
+    If `reservation` is set, the amount belongs to that reservation. If `inside` is also True, it belongs to a job that
+    is using part of the reservation.
     """
 
     amount: int
@@ -27,7 +28,7 @@ def overlap(start: float | None, end: float | None, first: float | None, last: f
 
 
 def effective_end(end: float | None, now: float | None) -> float | None:
-    """Return the effective end of a job's claim. An overrunning job has no end until it is known to have stopped."""
+    """Return when a job's allocation ends, or None if the job has overrun it: it counts until the job has stopped."""
     return None if end is not None and now is not None and end <= now else end
 
 

@@ -70,7 +70,7 @@ class Kind:
     propose: Propose | None = None
     """For a custom kind, the function that validates a spec and returns the initial status."""
     head_start_seconds: float = 0.0
-    """A priority boost: the work queue treats this kind's keys as if they had been ready this much longer."""
+    """A priority boost: the work queue treats this kind's keys as if they became ready this much earlier."""
     bulk_lane: bool = False
     """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
     one_shot: bool = False
@@ -81,11 +81,11 @@ class Kind:
     Such a resource is enqueued when its agent loses its server, and is never restored.
     """
     unique_generations: bool = False
-    """Whether its generations identify things outside the database, and so must not be reused after a restore."""
+    """Whether generation numbers are used in external IDs, and therefore must not be reused after a restore."""
     owner_of: Callable[[Ref], Ref] | None = None
     """Derives the owner from the resource's name, so it works even before the resource exists."""
     references: Callable[[Ref, Document], Iterable[Ref]] | None = None
-    """The resources that a stored spec refers to, for `store.referrers`. An empty project matches every project."""
+    """Returns the resources that a stored spec refers to, for `store.referrers`. An empty project matches any."""
     group: Group | None = None
 
     @classmethod

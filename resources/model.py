@@ -55,7 +55,10 @@ def _complete_schema(schema: dict[str, Any], model: type[BaseModel]) -> None:
 
 
 def _rename_bounds(schema: object) -> None:
-    """Rename bounds to JSON Schema keywords. pydantic emits its own names for those after a validator, as in `Int`."""
+    """Rename bounds to JSON Schema keywords.
+
+    pydantic emits its own names, such as `ge`, for bounds that follow a validator, as they do on `Int`.
+    """
     if isinstance(schema, list):
         for inner in schema:
             _rename_bounds(inner)

@@ -100,7 +100,7 @@ def resolve(name: str) -> str:
 
 
 def kind_of_document(name: str, expected: Kind | None) -> Kind | None:
-    """Return a manifest's kind. If the URL has already chosen between two same-named kinds, pass that as `expected`."""
+    """Return a manifest's kind. `expected`, the kind in the request URL, disambiguates two kinds with one name."""
     if expected is not None and expected.name in (name, stored_name(name)):
         return expected
     return kind_named(resolve(name))

@@ -36,7 +36,7 @@ class Status(Frozen):
     """A resource's most recently observed state."""
 
     observed_generation: int = 0
-    """The `metadata.generation` that the controller last reconciled. The status is out of date while this is lower."""
+    """The `metadata.generation` that the controller last reconciled. If it lags behind, the status is out of date."""
     conditions: Annotated[tuple[Condition, ...], Field(json_schema_extra=merged_by("type"))] = ()
     """The resource's conditions. Every kind reports `Ready`."""
 

@@ -70,7 +70,7 @@ class TierCatalog(Frozen):
     refreshed_at: float | None = None
     """When the last fully successful refresh took place, in Unix seconds."""
     awaits: str = ""
-    """The tier that has changed and not been refreshed since: either this one, or one that is tried before it."""
+    """The name of a tier that has changed and is awaiting a refresh: this tier, or one that is tried before it."""
 
     def offering(self, instance_type: str) -> Offering | None:
         return self._offerings.get(instance_type)

@@ -7,7 +7,10 @@ VERSION = "0.2.0"
 
 
 def is_older(version: str, other: str) -> bool:
-    """Compare the leading numeric components of two versions. A version with none is older than any other."""
+    """Return True if `version` is older than `other`, comparing only their leading numeric components.
+
+    A version with no numeric components is older than any version that has them.
+    """
     return _numbers(version) < _numbers(other)
 
 

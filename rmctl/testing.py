@@ -221,7 +221,7 @@ class Trial:
 
 
 class ThreadRunners:
-    """A stand-in for definition files and the runner pool that runs the definition in a thread of the test process."""
+    """A stand-in for the definition files and the runner pool. It runs the definition in a thread of the test."""
 
     def __init__(self, definition: Definition, clock: Threads) -> None:
         self._definition = definition

@@ -1,4 +1,4 @@
-"""The catalogs of elastic tiers, with the superseded revisions that replays of placement decisions need."""
+"""Stores the catalogs of elastic tiers, including the older revisions needed to replay placement decisions."""
 
 from __future__ import annotations
 

@@ -73,7 +73,10 @@ def oldest(tx: Tx) -> int:
 
 
 def touched_since(tx: Tx, revision: int) -> set[Ref | str] | None:
-    """Return the refs and UIDs of resources with a change or event after `revision`, or None if it was compacted."""
+    """Return the refs and UIDs of the resources that have had a change or an event since `revision`.
+
+    Returns None if `revision` is outside the retained log.
+    """
     if not oldest(tx) - 1 <= revision <= head(tx):
         return None
     rows = set(tx.execute(_touched, {"r": revision}).all())
@@ -110,9 +113,9 @@ def _since(*, of_kind: bool, of_project: bool) -> Statement:
 
 
 def compact(tx: Tx, keep: int, batch_size: int | None = None) -> int:
-    """Delete all but the newest `keep` revisions, oldest first and at most `batch_size`. Returns the number deleted.
+    """Delete the oldest revisions, retaining the newest `keep`, and return the number deleted.
 
-    The newest revision is always retained, so that `head` never decreases.
+    One call deletes at most `batch_size`. The newest revision is always retained, so that `head` never decreases.
     """
     limit = head(tx) - max(keep, 1)
     if batch_size is not None:

@@ -35,9 +35,9 @@ class Journal:
 class Draft(Tx):
     """A read-only snapshot with an in-memory overlay, on which real write functions run unchanged.
 
-    Resources that they create, change or remove are visible to later calls of `resources.find`, `list_all` and
-    `labelled`. Writes to all other tables are discarded. `checkpoint` is called before each statement, and may pause
-    the draft or raise to abort it. `read_set` collects the lookups, so that the real write or another draft can
+    Resources that those functions create, change or remove are visible to later calls of `resources.find`, `list_all`
+    and `labelled`. Writes to all other tables are discarded. `checkpoint` is called before each statement, and may
+    pause the draft or raise to abort it. `read_set` collects the lookups, so that the real write or another draft can
     prefetch them.
     """
 

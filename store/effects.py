@@ -353,7 +353,10 @@ def release(tx: Tx, claim: EffectClaim, delay: float) -> None:
 
 
 def withdraw(tx: Tx, uid: str, key: str) -> None:
-    """Withdraw an effect. It is rejected immediately if it was never attempted, and observed first otherwise."""
+    """Withdraw an effect.
+
+    If it was never attempted, it is rejected immediately. Otherwise it is first observed, in case it was applied.
+    """
     effect = find(tx, uid, key)
     if effect is None or effect.final:
         return
@@ -407,10 +410,10 @@ def count_open(tx: Tx) -> dict[tuple[str, str], int]:
 
 
 def resolve(tx: Tx, uid: str, key: str, *, adopted: str | None, reason: str) -> EffectRecord | None:
-    """Manually resolve an open effect: either it was applied and has the ID `adopted`, or it was never applied.
+    """Manually resolve an open effect.
 
-    An effect that was never applied is retried from scratch. Returns None if the effect does not exist, or is final or
-    claimed.
+    If the effect was applied, pass the provider's ID for its result as `adopted`. If `adopted` is None, the effect is
+    retried from scratch. Returns None if the effect does not exist, is already final, or is claimed by a worker.
     """
     values: dict[str, Any] = {
         "attempts": 0,
@@ -488,5 +491,5 @@ EFFECTS = CachedTable(table.c.uid, record_of, order_by=["created_at", "key"])
 
 
 def truncate_error(text: str) -> str:
-    """Truncate the text to MAX_ERROR characters, adding an ellipsis if it was cut."""
+    """Truncate the text to MAX_ERROR_LENGTH characters, adding an ellipsis if it was cut."""
     return text if len(text) <= MAX_ERROR_LENGTH else text[:MAX_ERROR_LENGTH] + "…"

@@ -37,7 +37,7 @@ KEEP_AUDIT = 1000
 
 @dataclass(frozen=True)
 class EventRecord:
-    """`count` identical events that occurred between `first_at` and `last_at` (Unix seconds)."""
+    """A stored event, which occurred `count` times between `first_at` and `last_at` (Unix seconds)."""
 
     id: int
     ref: Ref
@@ -65,7 +65,11 @@ _same_severity = and_(table.c.severity == bindparam("s"), table.c.type != AUDIT)
 
 
 def _summary_of(counted: ColumnElement[bool], *, audit: bool) -> Statement:
-    """Build a query for the duplicate row, the count toward the limit, and the oldest row if the limit is reached."""
+    """Build a query that summarizes a resource's events.
+
+    It returns the row that duplicates the new event, the number of rows that count toward the retention limit, and the
+    oldest such row if the limit has been reached.
+    """
     of_resource, total = table.c.uid == bindparam("u"), func.count(case((counted, 1)))
     oldest = select(table.c.id).where(of_resource, counted).order_by(table.c.last_at, table.c.id).limit(1)
     query = select(
@@ -225,7 +229,10 @@ def list_for(
 
 
 def latest(tx: Tx, limit: int, among: int) -> tuple[EventRecord, ...]:
-    """Return the fleet's latest warnings and audit events, newest first. Only the last `among` events are searched."""
+    """Return the fleet's latest warnings and audit events, newest first.
+
+    Only the N most recent events are searched, where N is `among`.
+    """
     newest = select(table).order_by(table.c.revision.desc()).limit(among).subquery()
     notable = or_(newest.c.severity == "Warning", newest.c.type == AUDIT)
     return tuple(

@@ -132,7 +132,7 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
 def newly_silent(tx: Tx, *, after: float, until: float, started: float) -> tuple[str, ...]:
     """Return the nodes that exceeded their own heartbeat timeout between `after` and `until`.
 
-    The timeout starts no earlier than `started`.
+    A node's timeout is measured from its last heartbeat or from `started`, whichever is later.
     """
     rows = tx.execute(_fell_silent, {"after": after, "until": until, "started": started})
     return tuple(row.node for row in rows)
@@ -175,7 +175,10 @@ def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -
 
 
 def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:
-    """Return a node's instances that exited on their own after `since`, ran under `within` s, and were never ready."""
+    """Return the instances on a node that exited unprompted without ever becoming ready.
+
+    Includes only instances that exited after the time `since`, and that ran for less than `within` seconds.
+    """
     rows = tx.execute(_early_exits, {"n": node, "within": within, "since": since})
     return tuple(map(_read_instance, rows))
 

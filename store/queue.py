@@ -1,8 +1,8 @@
-"""The work queue: one row per key, one claim per row, and no enqueue is ever lost."""
+"""The work queue, which has one row per key and at most one claim per row, and never loses an enqueue."""
 
 # The protocol is the same for every kind:
 #
-# 1. `enqueue` creates the key's row, or moves its ready time forward. Either way it increments the row's `wakes`.
+# 1. `enqueue` creates the key's row, or makes its ready time earlier. Either way it increments the row's `wakes`.
 # 2. `claim` hands out ready keys. A claim records `wakes`. It is held by a lease, or else by the open transaction.
 # 3. `settle`, `requeue`, `fail`, `rerun` or `release` ends the claim with a compare-and-swap. If `wakes` has changed,
 #    the reconcile may have missed something, so the key stays ready.
@@ -189,7 +189,7 @@ def enqueue(tx: Tx, ref: Ref, at: float | None = None, *, lane: int | None = Non
 
 
 def enqueue_applied(tx: Tx, ref: Ref) -> None:
-    """Enqueue a new or changed resource. In a large apply it goes to the bulk lane, if its kind uses that."""
+    """Enqueue a new or changed resource. In a large apply, kinds that set `bulk_lane` go to the bulk lane."""
     is_bulk = ref.kind in BULK_KINDS and RESOURCES.count_writes(tx) > BULK_AFTER
     enqueue(tx, ref, lane=BULK if is_bulk else None)
 
@@ -253,7 +253,7 @@ def _grant_lease(tx: Tx, held: QueueClaim, lease: Lease) -> QueueClaim:
 
 
 def _revoke_lease(tx: Tx, ref: Ref, row: Row[Any], backoff: Backoff) -> None:
-    """Record an expired lease as `fail` would."""
+    """Revoke an expired lease, counting an error and backing off as `fail` does."""
     wakes = tx.buffer.numbers.pop(ref, row.wakes)
     at = tx.now + _failure_delay(backoff(row.errors + 1), enqueued=wakes != row.claimed_wakes)
     tx.defer(_revoke, {**_key_values(ref), "g": row.lease_generation, "at": at})
@@ -275,7 +275,7 @@ def renew(tx: Tx, claim: QueueClaim, lease: float = LEASE_SECONDS) -> None:
 
 
 def settle(tx: Tx, claim: QueueClaim) -> None:
-    """Remove a reconciled key. If it was enqueued since the claim, it stays and is ready now."""
+    """Remove a reconciled key. If it was enqueued again after it was claimed, make it ready immediately instead."""
     wakes, values = _tracked_wakes(tx, claim), {**_claim_values(tx, claim), "w": claim.wakes}
     if wakes in (None, claim.wakes) and tx.defer(_settle, values, certain=wakes is not None):
         tx.buffer.numbers.pop(claim.ref, None)
@@ -290,7 +290,10 @@ def requeue(tx: Tx, claim: QueueClaim, delay: float) -> None:
 
 
 def fail(tx: Tx, claim: QueueClaim, delay: float, *, conflicts: int = 0) -> None:
-    """Count an error and retry after `delay` seconds, or after the minimum if the key was enqueued since the claim."""
+    """Count an error, and retry after `delay` seconds.
+
+    If the key was enqueued again after it was claimed, retry after `MIN_RETRY_SECONDS` instead.
+    """
     wait = _failure_delay(delay, enqueued=check_claim(tx, claim) != claim.wakes)
     _end_claim(tx, claim, at=tx.now + wait, errors=claim.errors + 1, conflicts=conflicts)
 
@@ -300,7 +303,7 @@ def _failure_delay(delay: float, *, enqueued: bool) -> float:
 
 
 def rerun(tx: Tx, claim: QueueClaim, delay: float) -> None:
-    """Retry after a conflict: immediately up to RERUNS times in a row, then like `fail` with `delay`."""
+    """Retry immediately after a conflict. After `MAX_CONFLICT_RETRIES` consecutive retries, behave like `fail`."""
     conflicts = claim.conflicts + 1
     if conflicts > MAX_CONFLICT_RETRIES:
         fail(tx, claim, delay, conflicts=conflicts)

@@ -33,7 +33,7 @@ REVISION_COLUMNS = {
 }
 """The tables whose rows can be replayed. Each change to them adds a revision for its resource, except in `applied`."""
 MAX_OUTDATED = 500
-"""If more resources than this have changed since the rehearsal, it is repeated instead of holding up the writer."""
+"""If more resources than this have changed since a rehearsal, it is repeated so as not to hold up the writer."""
 MAX_REHEARSALS = 5
 REPLAYABLE_NOTIFICATIONS = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
 
@@ -46,7 +46,10 @@ class _Row(NamedTuple):
 
 
 class _Recording(NamedTuple, Generic[T]):
-    """`revisions` and `event_ids` are the numbers that the draft used. `uid` and `owners` are None for a creation."""
+    """The recorded writes for one resource.
+
+    `revisions` and `event_ids` are the numbers that the draft used. `uid` and `owners` are None for a new resource.
+    """
 
     result: T
     uid: str | None
@@ -86,7 +89,10 @@ class Replay(Generic[T]):
                 raise RehearsalOutdated
 
     def run(self, tx: Tx, ref: Ref, write: Callable[[], T], is_current: Callable[[], bool]) -> T:
-        """Call `write`, or replay its recording. `is_current` revalidates what it read about other resources."""
+        """Call `write`, or replay its recording if that is still valid.
+
+        `is_current` must return False if anything that `write` read from other resources has changed.
+        """
         recording = self._recordings.get(ref)
         if isinstance(tx, Draft):
             if recording is None:
@@ -146,7 +152,10 @@ def _has_same_owners(tx: Tx, recording: _Recording[T]) -> bool:
 
 
 def _is_replayable(journal: Journal) -> bool:
-    """Queue rows are allowed but not replayed. They depend on current state, so `resources.adopt` enqueues again."""
+    """Return True if everything in the journal can be replayed.
+
+    Queue rows are allowed but skipped. They depend on the current state, so `resources.adopt` enqueues the key again.
+    """
     return (
         journal.is_complete
         and all(row[0].table in REVISION_COLUMNS or row[0].table == tables.queue.name for row in journal.rows)

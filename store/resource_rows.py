@@ -209,7 +209,10 @@ def parse_plain(_model: Any, text: str) -> Any:
 
 
 def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
-    """Return a kind's pending resources, ordered by project and name. Raises Corrupt if any row of the kind is."""
+    """Return a kind's pending resources, ordered by project and name.
+
+    Raises Corrupt if any row of that kind is corrupt, even one that is not pending.
+    """
     return tuple(resource_of(row) for row in tx.execute(_all_of_kind, {"k": kind}) if _is_pending(verified(row)))
 
 

@@ -93,7 +93,8 @@ class Store:
     ) -> Store:
         """Open the store in a data directory, creating it if necessary. Raises Refused if it cannot be used.
 
-        For tests: `migrations` overrides the migrations, and `migrated` is called before each is committed.
+        The last two parameters are for tests. `migrations` is an alternative migrations directory, and `migrated` is
+        called before each migration is committed.
         """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         check_local_file_system(directory)

@@ -167,9 +167,10 @@ def list_all(
     limit: int = DEFAULT_LIST_LIMIT,
     projects: Collection[str] | None = None,
 ) -> tuple[tuple[RunRecord, ...], int]:
-    """Return up to `limit` runs, newest first, and the number omitted. Finished runs are omitted first.
+    """Return up to `limit` runs, newest first, and the number of runs omitted.
 
-    `begins` filters by run ID prefix, and `projects` by project.
+    If there are too many, finished runs are omitted first. `id_prefix` filters by run ID. `project` and `projects` both
+    filter by project.
     """
     matching = table.c.run_id.startswith(id_prefix, autoescape=True)
     if project:

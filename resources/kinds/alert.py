@@ -114,7 +114,7 @@ class AlertSpec(Spec):
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
-        """Check addresses here rather than in a field validator, so that stored alerts with bad addresses load."""
+        """Check addresses here, not in a field validator, so that a stored alert with a bad address still loads."""
         destinations = document.get("to")
         for index, destination in enumerate(destinations if isinstance(destinations, list) else ()):
             mail = destination.get("mail") if isinstance(destination, dict) else None

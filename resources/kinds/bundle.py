@@ -67,8 +67,8 @@ class BundleSpec(Spec):
     start_date_time: Timestamp | None = None
     """The earliest time at which the jobs start. If unset, they start immediately."""
     resilience_policy: ResiliencePolicy | None = None
-    """If set, even to `{}`, a backup replica of all jobs also runs. If the rules cannot be satisfied, the backup runs
-    where it violates the fewest, and the `ResilienceDegraded` condition lists the violations."""
+    """If set, even to `{}`, a backup replica of all jobs also runs. If the rules cannot all be satisfied, the backup is
+    placed so as to violate as few as possible, and the `ResilienceDegraded` condition lists the violations."""
     intra_replica_placement: IntraReplicaPlacement = IntraReplicaPlacement()
     """Placement of a replica's jobs relative to each other."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0

@@ -111,7 +111,10 @@ class Interruption(Resource[InterruptionSpec, InterruptionStatus]):
 
     @property
     def is_active(self) -> bool:
-        """Whether the instance may still be reclaimed. While it may, the node accepts no jobs and losses do not count.
+        """Whether the instance may still be reclaimed.
+
+        While the interruption is active, the node accepts no jobs, and jobs lost with it do not count against their
+        restart limit.
 
         A finished interruption becomes active again when its spec changes.
         """

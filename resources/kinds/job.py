@@ -228,7 +228,7 @@ class Launch(Frozen):
     """When the job needed another node because it had failed on this one or, with `singleUse`, had finished there.
     The instance counts against `limits.machinesPerJobPerHour` for an hour after this time."""
     lost: bool = False
-    """Whether the node was lost while running the job. It stops counting once the instance is known to be gone."""
+    """Whether the node was lost while running the job. The instance no longer counts once it is known to be gone."""
 
 
 class TakenFrom(Frozen):
@@ -413,7 +413,7 @@ class Deferral(Frozen):
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoSecret`: the new instance would be
-    unable to start. `Pulling`, `Reloading`, `Replacing`, `MigrationRow`: work is in progress. `FilesRefused`,
+    unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress. `FilesRefused`,
     `ReplacementFailed`: the change has failed."""
     message: str
     """A human-readable explanation, with a suggested fix."""
@@ -463,7 +463,7 @@ class JobStatus(Status):
     run_generation: int = 0
     """The spec generation that the current run started with."""
     run_fingerprint: str = ""
-    """A digest of the current instance's values for the spec fields that trigger a restart when changed."""
+    """A digest of the spec fields that trigger a restart when changed, as they were when the instance started."""
     attempt: int = 0
     """The current attempt number within this run, starting at 1. Passed to the job as `RM_ATTEMPT`."""
     issued: int = 0
@@ -607,7 +607,7 @@ class Job(Resource[JobSpec, JobStatus]):
     def volume_node(self) -> str | None:
         """The node that may hold the only copy of the job's named volumes.
 
-        A job is bound to that node only after becoming ready, but an earlier instance may also have written data.
+        A job is pinned to that node only once it has become ready, but an instance may write data before then.
         """
         status = self.status
         if self.spec.container is None or not self.spec.container.has_named_volumes:

@@ -430,7 +430,7 @@ class Work(Frozen):
             yield "container.login", self.container.login
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
-        """Yield (field, text) for each string subject to `${…}` substitution. Those without a `$` may be skipped."""
+        """Yield (field, text) for each string subject to `${…}` substitution. Strings with no `$` may be skipped."""
         for index, part in enumerate(self.command or ()):
             if "$" in part:
                 yield f"command[{index}]", part

@@ -84,7 +84,7 @@ class JobFile(Frozen):
     fill: Bool = False
     """Whether `${...}` references in the text are substituted."""
     each: Text | None = None
-    """The job entry for whose jobs the text is repeated."""
+    """The name of a job entry. The text is repeated for each of its jobs."""
     ready: Bool = False
     """Whether the text is repeated only for ready jobs."""
     secret: Text | None = None
@@ -154,7 +154,7 @@ def _paths(value: dict[str, FileSource]) -> dict[str, FileSource]:
 
 
 def nesting_problem(paths: Collection[str]) -> str | None:
-    """Return why these files cannot coexist (too many, or one is also a parent directory), or None."""
+    """Return an error message if there are too many files or one path is a parent directory of another, or None."""
     if len(paths) > MAX_FILES:
         return f"must have at most {MAX_FILES} files, got {len(paths)}"
     for path in sorted(paths):

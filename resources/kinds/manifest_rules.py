@@ -36,7 +36,10 @@ def new_value_errors(spec: Spec, stored: Spec | None = None) -> list[FieldError]
 
 
 def _parts(spec: Spec | None) -> Iterator[tuple[str, str, Spec | Work | Tier]]:
-    """Yield (path, name, part) for each named list item, or for the whole spec. Names let items be reordered."""
+    """Yield (path, name, part) for each named list item, or for the whole spec.
+
+    Items are matched with their stored versions by name, so reordering them does not cause new errors.
+    """
     match spec:
         case BundleSpec():
             yield from ((f"spec.jobs[{index}]", entry.job_name, entry) for index, entry in enumerate(spec.jobs))
@@ -77,7 +80,7 @@ def _findings(value: Spec | Work | Tier | None) -> Iterator[Finding]:
 
 
 def _text_findings(texts: Iterable[tuple[str, str | None]]) -> Iterator[Finding]:
-    """Check strings that others must be able to retype: they must be non-empty and on a single line."""
+    """Check identifiers that users may have to type elsewhere. They must be non-empty and on a single line."""
     for field, text in texts:
         problem = None if text is None else key_problem(text)
         if problem is not None:

@@ -25,7 +25,7 @@ HEARTBEATS_PER_TIMEOUT = 3
 """The number of heartbeats that must fit within the shortest heartbeat timeout."""
 Percentage = Annotated[Number, Field(gt=0, le=1)]
 NO_MACHINE = "machine.image is not set"
-"""The reason that a tier with `lacks_machine` cannot launch instances."""
+"""The reason reported when a tier cannot launch instances because `lacks_machine` is True."""
 IMAGE_SOURCES = ("image", "stockImage", "launchTemplate")
 TAG_PREFIX = "rmctl:"
 """The prefix of the tags that rmctl uses to identify its instances. Users cannot set these tags."""
@@ -169,7 +169,7 @@ class Tier(Frozen):
     instance_types: tuple[Text, ...] = ()
     """Names or patterns of instance types, such as `m6i.*`. Their sizes and prices come from the provider."""
     prices: dict[Text, Annotated[Number, Field(gt=0)]] = Field(default_factory=dict)
-    """Hourly prices by instance type, which override the provider's. OCI does not report prices, so there
+    """Hourly prices by instance type, which override the provider's. OCI does not report prices, so on OCI
     `instanceTypes` selects only the types listed here."""
     choose: Literal["first", "cheapest"] | None = None
     """How to choose among the instance types that fit a job. Defaults to `cheapest` with `instanceTypes`, and otherwise
@@ -261,7 +261,7 @@ class Disconnect(Frozen):
 
     @property
     def fence_seconds(self) -> float:
-        """The delay before jobs are fenced. At least `silent_seconds`, so a healthy node never stops its jobs."""
+        """The delay before jobs are fenced. It is at least `silent_seconds`, so healthy nodes never fence."""
         return self.lost_seconds - FENCE_MARGIN_SECONDS if self.fences else self.silent_seconds
 
     @property

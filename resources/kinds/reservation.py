@@ -155,7 +155,7 @@ class Reservation(Resource[ReservationSpec, ReservationStatus]):
 
     @property
     def active_since(self) -> float | None:
-        """When the reservation became active, unless it has ended. Preserved while it waits to be rebooked."""
+        """When the reservation became active, or None if it has not started or has ended. Rebooking preserves it."""
         return self.status.start if self.status.phase in ("active", "pending") else None
 
     @property

@@ -21,8 +21,8 @@ class UpdatePolicy(Frozen):
     """The maximum number of jobs per entry, or per node service, that may be unavailable because of updates, reloads
     and moves combined."""
     min_ready_seconds: Annotated[Number, Field(ge=0, le=86_400)] | None = None
-    """How long an updated job must stay ready. The remaining jobs wait until the first batch has done so, and the
-    rollout completes once all jobs have. Defaults to 0, or to 30 for a change that is rolled back on failure."""
+    """How long an updated job must stay ready. The first batch must reach this before the remaining jobs are updated,
+    and all jobs before the rollout completes. Defaults to 0, or to 30 for a change that is rolled back on failure."""
     canary: Annotated[Int, Field(ge=0, le=10_000)] = 0
     """Pause after updating this many jobs per entry, or per node service, until `rmctl promote`. 0 disables this."""
     on_failure: Literal["halt", "undo"] = "halt"

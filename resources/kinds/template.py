@@ -35,7 +35,7 @@ class TemplateSpec(GivenWork, Spec):
 
     @property
     def all_images(self) -> frozenset[str]:
-        """All images that the template's jobs need, including the one they run."""
+        """All images that the template's jobs need: `images` plus `image`."""
         return frozenset(map(short_reference, (*self.images, *([self.image] if self.image else ()))))
 
 

@@ -65,8 +65,8 @@ class NodeFacts:
     """The server's record of a node's agent.
 
     `last_heartbeat` uses the server's clock, and `connected` is True while the agent's stream is open. `lost_seconds`
-    and `silent_seconds` are the timeouts that the agent was given on connecting. Fencing is based on the former, and
-    the heartbeat interval on the latter.
+    and `silent_seconds` are the timeouts that the agent received when it connected. `lost_seconds` determines when it
+    fences its jobs, and `silent_seconds` determines its heartbeat interval.
     """
 
     node: str
@@ -129,7 +129,7 @@ class Instance:
 
 @dataclass(frozen=True)
 class LogTail:
-    """The last 64 KiB or less of an instance's output. `attempt` distinguishes the current and previous instances."""
+    """The tail of an instance's output, up to 64 KiB. `attempt` distinguishes the current and previous instances."""
 
     uid: str
     instance: str

@@ -37,7 +37,7 @@ class Allocation:
     starts_at: float | None = None
     """When the allocation takes effect, in Unix seconds. None for a job without devices."""
     ends_at: float | None = None
-    """When the allocation expires. None, as for any job outside a reservation, means that it lasts until released."""
+    """When the allocation expires. None means that it lasts until released, as for any job outside a reservation."""
     tenant: str | None = None
     lease: bool = False
     """True for a whole-node lease, which tolerates restrictions that would exclude other work."""

@@ -9,7 +9,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 
 PLANNED = "planned/"
-"""The id prefix for the devices of an instance that has not reported its own yet."""
+"""The ID prefix for placeholder devices, which are used until the instance reports its real ones."""
 UNREACHABLE, THROTTLED, BOOT_TIMEOUT, SKIPPED = "UNREACHABLE", "THROTTLED", "BOOT_TIMEOUT", "SKIPPED"
 """Backoff codes for failures other than a rejection by the provider."""
 

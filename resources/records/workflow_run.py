@@ -30,8 +30,9 @@ class RunRequest:
 class RunRecord:
     """One attempt of a run.
 
-    `epoch` counts the processes that have executed it, and `waits_for` names a step that needs an operator's decision.
-    `engine` started the run and stores its steps. `forked_from` is the run whose completed steps it reuses.
+    `epoch` counts the processes that have executed the attempt. `waits_for` names the step that needs an operator's
+    decision. `engine` is the workflow engine that started the run and stores its steps. `forked_from` is the ID of the
+    run whose completed steps are reused.
     """
 
     run_id: str

@@ -32,7 +32,7 @@ class Grant:
     projects: frozenset[str] | None = None
     """None if the credential is valid for all projects."""
     parent: str | None = None
-    """Hash of the token or certificate that this credential derives from. It is only valid while its parent is."""
+    """The hash of the token or certificate that this credential derives from. Revoking the parent revokes it too."""
 
 
 _insert = prepared(insert(table))

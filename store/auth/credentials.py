@@ -34,7 +34,7 @@ def _is_live(tx: Tx, row: Any) -> bool:
 
 
 def expiry(tx: Tx, ttl: float, parent: str | None) -> float:
-    """Return when a new credential expires, in Unix seconds: after `ttl` seconds, or earlier with its parent."""
+    """Return a new credential's expiry in Unix seconds: `ttl` seconds from now, capped at its parent's expiry."""
     row = None if parent is None else find_valid(tx, parent)
     return tx.now + ttl if row is None or row.expires_at is None else min(tx.now + ttl, float(row.expires_at))
 

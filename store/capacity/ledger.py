@@ -119,7 +119,7 @@ _job_allocations = prepared(
 
 
 class JobAllocation(NamedTuple):
-    """An instance that holds an allocation. The last three fields describe its job, and are None if it was deleted."""
+    """An instance that holds an allocation. The last three fields are None if its job has been deleted."""
 
     uid: str
     instance: str

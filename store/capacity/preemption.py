@@ -1,6 +1,6 @@
-"""Preempts reservations in favor of another.
+"""Reservation preemption.
 
-Their jobs keep their capacity until they have stopped.
+The jobs in a preempted reservation keep their capacity until they have stopped.
 """
 
 from __future__ import annotations

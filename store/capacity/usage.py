@@ -40,7 +40,10 @@ class Share(NamedTuple):
 
 
 def record(tx: Tx) -> None:
-    """Sample current usage, add the cost since the last call, and prune old rows. Safe on any server at any time."""
+    """Sample current usage, add the cost since the last call, and prune old rows.
+
+    Any server may call this at any time.
+    """
     _record_pools(tx)
     _charge_machines(tx)
 
@@ -137,7 +140,10 @@ def costs_by_day(tx: Tx, since: int) -> Mapping[int, float]:
 
 
 def peaks(tx: Tx, step_seconds: int, steps: int, pool: str | None = None) -> Mapping[str, list[CapacityUsage]]:
-    """Return each pool's peak vCPU usage in the last `steps` intervals, oldest first. Unsampled intervals are zero."""
+    """Return each pool's peak vCPU usage in each of the last `steps` intervals, oldest first.
+
+    An interval without samples has zero usage.
+    """
     end = (int(tx.now // step_seconds) + 1) * step_seconds
     start, at = end - steps * step_seconds, pool_usage.c.at
     inside = select(pool_usage, ((at - start) // step_seconds).label("step")).where(at >= start, at < end)

@@ -81,7 +81,7 @@ def peak_units(tx: Tx, allocation: Allocation) -> Mapping[str, int]:
 
 
 def reserved_total(tx: Tx, node: str) -> dict[str, tuple[int, int]]:
-    """Return a node's (allocatable, peak allocated from now on) amounts by resource."""
+    """Return (allocatable, peak) for each of a node's resources. The peak is the most allocated now or later."""
     rows = tx.execute(_timed, {"n": node}).all()
     totals = {}
     for scalar in tx.execute(_scalars, {"n": node}):

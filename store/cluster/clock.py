@@ -20,7 +20,10 @@ class DatabaseClock:
         return self._monotonic() + self._offset
 
     def adjust(self, read: Callable[[], float]) -> None:
-        """Apply the smallest correction consistent with a reading, which may have been taken at any point in `read`."""
+        """Call `read` to get the database's time, and correct the offset by as little as possible.
+
+        The database may have sampled its clock at any point during the call, so the result only bounds the offset.
+        """
         before = self._monotonic()
         reading = read()
         self._offset = min(max(self._offset, reading - self._monotonic()), reading - before)

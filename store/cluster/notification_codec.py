@@ -46,7 +46,11 @@ def decode(text: str) -> list[object]:
 
 
 def _should_broadcast(notification: object) -> bool:
-    """Built-in keys are reconciled by the server that enqueues them. If it dies, the others find them by polling."""
+    """Return True if other servers need this notification.
+
+    A built-in kind's key is reconciled by the server that enqueued it. If that server dies, the others find the key by
+    polling.
+    """
     if isinstance(notification, KeyDue):
         return queue.lane_of(notification.ref) != queue.MAIN
     return type(notification).__module__ == notifications.__name__ and not isinstance(notification, RevisionAdded)

@@ -45,7 +45,10 @@ class SealedSecrets(SecretFiles):
                 self._seal(tx, self._entry(secret.project, secret.name, secret.key), value)
 
     def move_to_files(self) -> None:
-        """Decrypt secrets into files after a PostgreSQL backup is restored to SQLite. A no-op without the right key."""
+        """Decrypt secrets into files after a PostgreSQL backup has been restored to SQLite.
+
+        Does nothing if this server does not have the key that they were encrypted with.
+        """
         with self._store.read() as tx:
             if meta.find(tx, SEALING_KEY) != self._key_id():
                 return
@@ -74,7 +77,7 @@ class SealedSecrets(SecretFiles):
         super().remove(project, name, key)
 
     def share(self, name: str, candidate: str) -> str:
-        """Return a secret shared by all servers. The first server to call this sets it to its `candidate`."""
+        """Return a secret shared by all servers. If it does not exist yet, initialize it to `candidate`."""
 
         def get_or_create(tx: Tx) -> str:
             existing = self._unseal(tx, self._entry(name))

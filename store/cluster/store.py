@@ -22,7 +22,7 @@ MIN_FOLLOW_INTERVAL_SECONDS = 0.01
 
 
 class SharedStore(Store):
-    """Follows other servers' commits, so that components see the same notifications whichever server wrote."""
+    """Follows other servers' commits, so that components see the same notifications no matter which server wrote."""
 
     writer: SharedWriter
 

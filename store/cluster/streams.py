@@ -20,7 +20,10 @@ from rmctl.store.errors import StreamMoved
 from rmctl.store.notifications import StreamOwned
 
 SILENT_SECONDS = 30.0
-"""The heartbeat timeout after which any Hello is accepted, because restoring a VM snapshot rolls back the uptime."""
+"""The time without a heartbeat after which any Hello is accepted, even if it appears to be older than the last one.
+
+This is needed because restoring a VM snapshot rolls back the node's uptime.
+"""
 _server = prepared(select(table.c.server).where(table.c.node == bindparam("n")))
 _find = prepared(
     select(table, node_facts.c.boot_id, node_facts.c.last_heartbeat)
@@ -80,7 +83,10 @@ def release(tx: Tx, node: str) -> None:
 
 
 def keep_disconnected(tx: Tx) -> None:
-    """Call after storing heartbeats, so that a late write from a lost server does not mark a node as connected."""
+    """Mark nodes whose stream has no owner as disconnected.
+
+    Call this after storing heartbeats, so that a late write from a lost server cannot mark a node as connected.
+    """
     if tx.server:
         tx.write(_disconnect, {"connected": 0})
 

@@ -193,7 +193,10 @@ class SharedWriter(Writer):
         self._publish_foreign()
 
     def _was_stored(self, position: Position) -> bool:
-        """Retry until the database reports the outcome. The lock only becomes free once the lost transaction ends."""
+        """Return True if the commit was stored, retrying until the database responds.
+
+        Taking the write lock guarantees that the interrupted transaction has either committed or rolled back.
+        """
         deadline = self._environment.monotonic() + self._health.timeout_seconds
         while True:
             self._connection.rollback()

@@ -53,7 +53,10 @@ class CachedResources:
         parse: Callable[[Any, AnyResource | None], AnyResource],
         serialize: Callable[[AnyResource], dict[str, Any]],
     ) -> None:
-        """`parse` also receives an earlier version to reuse parts from. `serialize` returns the mutable columns."""
+        """`parse` takes a row and an earlier version of the resource, whose unchanged parts it may reuse.
+
+        `serialize` returns the values of the mutable columns.
+        """
         self._parse, self._serialize = parse, serialize
 
     def find(self, tx: Tx, ref: Ref) -> AnyResource | None:
@@ -162,7 +165,10 @@ class CachedResources:
 
 
 def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T, ...]:
-    """Parse rows, skipping corrupt ones and recording them in `tx.corrupt_rows`. Raises Corrupt if that is None."""
+    """Parse rows, skipping corrupt ones and recording them in `tx.corrupt_rows`.
+
+    If `tx.corrupt_rows` is None, a corrupt row raises Corrupt instead.
+    """
     rows = list(rows)
     with suppress(Corrupt):
         return tuple(map(read, rows))

@@ -35,7 +35,7 @@ class CachedTable(Generic[T]):
         where: Sequence[ColumnElement[bool]] = (),
         max_rows: int = sys.maxsize,
     ) -> None:
-        """`put` evicts a list that already has `max_rows` rows."""
+        """If a cached list already has `max_rows` rows, `put` evicts it instead of extending it."""
         table = key.table
         assert table.name not in TABLES, f"{table.name} is already cached"
         self._name, self._key, self._parse, self.max_rows = table.name, key.name, parse, max_rows

@@ -34,7 +34,8 @@ class Schema:
     def check(self, path: Path, store: str = "") -> None:
         """Check the file without writing to it. Raises Newer for a newer schema, and Refused for a damaged file.
 
-        An empty or missing file counts as a new store, unless `store` is the ID of a store that the directory held.
+        An empty or missing file is treated as a new store. If the directory previously held a store, pass its ID as
+        `store`, and such a file is rejected instead.
         """
         if not path.exists() or path.stat().st_size == 0:
             if store:

@@ -11,7 +11,10 @@ from sqlalchemy.sql import operators
 from sqlalchemy.sql.visitors import iterate
 
 Scope = Mapping[str, Any]
-"""Column values shared by all rows of a statement, before and after it runs. Any other column may have any value."""
+"""The column values that every row touched by a statement has, both before and after it runs.
+
+Columns that are not listed may have any value.
+"""
 
 
 def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:

@@ -21,7 +21,11 @@ Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
 """Converts named values to the driver's positional arguments."""
 INSERT_BATCH_SIZES = (32, 8)
-"""Only a few sizes, so that the driver keeps them all prepared. Old SQLite versions allow 999 values per statement."""
+"""The row counts of multi-row inserts.
+
+There are only a few, so that the driver keeps all of the statements prepared. Old SQLite versions allow at most 999
+values per statement.
+"""
 LOOKUPS_PER_QUERY = 32
 INSERT = re.compile(r"(INSERT INTO \w+ \([^()]*\) VALUES )(\([^()]*\))( ON CONFLICT [^?%]*)?")
 """Matches an INSERT whose parameters all appear in its VALUES clause."""
@@ -108,7 +112,7 @@ class Statement:
         return self._reads
 
     def key_of(self, scope: Scope) -> Hashable:
-        """Return the value of this query's key in a scope, or ANY_KEY or NO_KEY."""
+        """Return this query's key value in a scope: ANY_KEY if the scope leaves it open, NO_KEY if a tag differs."""
         for tag, value in self._tags:
             if scope.get(tag, value) != value:
                 return NO_KEY

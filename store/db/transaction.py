@@ -29,7 +29,10 @@ RETRYABLE_SQLSTATES = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 CLIENT_ERROR_CLASS = "OperationalError"
 """The base class of psycopg's client-side errors, which have no SQLSTATE."""
 Write = Literal["spec", "metadata", "status", "removal"]
-"""A creation counts as `spec`. `metadata` changes only labels, annotations, finalizers or the deletion timestamp."""
+"""The type of a resource write.
+
+A creation counts as `spec`. A `metadata` write changes only labels, annotations, finalizers or the deletion timestamp.
+"""
 
 
 class WatchTable(Protocol):
@@ -187,9 +190,10 @@ class Tx:
     def defer(
         self, statement: Statement, values: dict[str, Any], about: Scope | None = None, *, certain: bool = True
     ) -> bool:
-        """Write one row, and return True if it changed. The write is batched if it is `certain` to change the row.
+        """Write one row, and return True if it changed.
 
-        `about` adds tags and extra columns to the statement's scope. It only serves to avoid flushes.
+        If `certain` is True, the caller guarantees that the statement changes the row, so the write can be buffered.
+        `about` adds tags and extra columns to the statement's scope, which helps to avoid unnecessary flushes.
         """
         if not (certain and self.writable and self.buffer.deferring):
             return bool(self.write(statement, values).rowcount)

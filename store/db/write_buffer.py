@@ -99,7 +99,7 @@ class WriteBuffer:
         return key in keys or ANY_KEY in keys
 
     def flush(self) -> None:
-        """Write all rows, and create a savepoint for each open subtransaction. Raises RunAgain."""
+        """Write all rows, and create a savepoint for each open subtransaction. Raises RetryTransaction."""
         self.check()
         if not self._rows and not self._parts:
             return
@@ -120,7 +120,7 @@ class WriteBuffer:
         return self._failure
 
     def check(self) -> None:
-        """Raise RunAgain if the transaction was aborted."""
+        """Raise RetryTransaction if the transaction was aborted."""
         if self._failure is not None:
             raise self._failure
 
@@ -151,7 +151,10 @@ class WriteBuffer:
             self._connection.driver.execute("RELEASE part")
 
     def _write(self, rows: Sequence[Row]) -> None:
-        """Write rows grouped by table, in order within each. Resources go first, because other rows reference them."""
+        """Write rows table by table, preserving their order within each table.
+
+        Resources are written first, because other rows reference them.
+        """
         tables: defaultdict[str, list[Row]] = defaultdict(list, {resources.name: []})
         for row in rows:
             tables[row[0].table].append(row)

@@ -40,7 +40,10 @@ class CommitHook(Protocol):
     """A write that piggybacks on other writes' transactions, so that it needs no separate commit."""
 
     def applies(self, notifications: Sequence[object]) -> bool:
-        """Return True to run the hook. Called before each COMMIT with all notifications so far, from hooks too."""
+        """Return True if the hook should run.
+
+        Called before each COMMIT with the transaction's notifications so far, including those of earlier hooks.
+        """
         ...
 
     def run(self, tx: Tx) -> Any:
@@ -281,7 +284,8 @@ class Writer:
     def _run_hooks(self, notifications: list[object]) -> list[tuple[CommitHook, Request]]:
         """Run the hooks that apply, and return those that succeeded.
 
-        Hooks only get savepoints after a failure, because inside a savepoint each further one costs SQLite more.
+        Hooks run in savepoints only when the transaction is rerun after a failure, because nested savepoints are
+        expensive in SQLite.
         """
         ran, buffer = [], self._connection.buffer
         for hook in self._hooks:

@@ -15,7 +15,10 @@ NAME = "epoch"
 
 @dataclass(frozen=True)
 class Epoch:
-    """`number` is 0 until the first restore. Numbers are only comparable within a store ID, which restores preserve."""
+    """A database epoch. `number` is 0 until the first restore.
+
+    Epochs are only comparable if they have the same store ID. A restore preserves the store ID.
+    """
 
     store_id: str
     number: int
@@ -31,5 +34,8 @@ def get(tx: Tx) -> Epoch:
 
 
 def after_restore(number: int, now: float) -> int:
-    """Return the next epoch. It is at least the Unix time, so that a later restore wins even with an older backup."""
+    """Return the epoch number for a restored database.
+
+    It is at least the current Unix time, so a later restore gets a higher epoch even if it uses an older backup.
+    """
     return max(number + 1, int(now))

@@ -29,7 +29,10 @@ Key = Ref | tuple[str, Any]
 
 
 def verify(writer: Writer) -> tuple[Finding, ...]:
-    """Compare the cache with the database. Read-only, but runs in the writer, the only place where both must agree."""
+    """Compare the cache with the database.
+
+    The check is read-only, but runs in the writer, because only there are the two guaranteed to agree.
+    """
     keys = writer.write(lambda tx: tx.cache.keys())
     batches = (keys[first : first + AUDIT_BATCH_SIZE] for first in range(0, len(keys), AUDIT_BATCH_SIZE))
     return tuple(finding for batch in batches for finding in writer.write(partial(_compare_in_write, keys=batch)))

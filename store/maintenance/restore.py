@@ -35,7 +35,7 @@ GENERATION_GAP = 1000
 
 @dataclass(frozen=True)
 class Restored:
-    """`aside` is where the replaced database was moved, or None if there was none."""
+    """The result of a restore. `aside` is where the old database was moved, or None if there was no old database."""
 
     verified: VerifiedBackup
     aside: Path | None

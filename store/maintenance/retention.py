@@ -19,7 +19,10 @@ Keys = Sequence[tuple[Any, ...]]
 
 
 def old_effects(tx: Tx, before: float) -> Keys:
-    """Return the keys of effects that finished before `before`, except each existing owner's newest of each kind."""
+    """Return the keys of effects that finished before the cutoff time `before`.
+
+    The newest `RETAINED_EFFECTS` effects of each kind are excluded for as long as their owner exists.
+    """
     rank = func.row_number().over(partition_by=(effects.c.uid, effects.c.kind), order_by=effects.c.created_at.desc())
     ranked = select(effects.c.uid, effects.c.key, effects.c.completed_at, rank.label("rank")).subquery()
     old = select(ranked.c.uid, ranked.c.key).where(
@@ -29,7 +32,10 @@ def old_effects(tx: Tx, before: float) -> Keys:
 
 
 def old_effects_of(tx: Tx, kind: str, label: str, before: float) -> Keys:
-    """Return the keys of effects that finished before `before` and whose owner has a label, except its newest."""
+    """Like `old_effects`, but only for owners of this kind that have the label.
+
+    Each owner's newest `RETAINED_EFFECTS` effects are excluded, counted across all effect kinds.
+    """
     owners = select(labels.c.uid).where(labels.c.kind == kind, labels.c.key == label)
     newest_first = func.row_number().over(partition_by=effects.c.uid, order_by=effects.c.created_at.desc())
     ranked = (
@@ -46,7 +52,10 @@ def drop_effects(tx: Tx, keys: Keys) -> None:
 
 
 def old_events(tx: Tx, before: float) -> Keys:
-    """Return the keys of events last seen before `before`, except an existing resource's newest of each type."""
+    """Return the keys of events that last occurred before the cutoff time `before`.
+
+    A resource's newest event of each type is excluded for as long as the resource exists.
+    """
     newer = events.alias()
     superseded = select(newer.c.id).where(
         newer.c.uid == events.c.uid, newer.c.type == events.c.type, newer.c.last_at > events.c.last_at
@@ -56,12 +65,12 @@ def old_events(tx: Tx, before: float) -> Keys:
 
 
 def drop_events(tx: Tx, keys: Keys, before: float) -> None:
-    """Delete events, except for those that have occurred again since `before`."""
+    """Delete events, except for those that have occurred again since the cutoff time `before`."""
     tx.write(delete(events).where(events.c.id.in_([key for (key,) in keys]), events.c.last_at < before))
 
 
 def drop_credentials(tx: Tx, before: float) -> int:
-    """Delete credentials that expired or were spent before `before`. Returns the number deleted."""
+    """Delete credentials that expired or were spent before the cutoff time, and return the number deleted."""
     ended = or_(credentials.c.expires_at < before, credentials.c.spent_at < before)
     return int(tx.write(delete(credentials).where(ended)).rowcount)
 

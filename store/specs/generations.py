@@ -134,7 +134,7 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
 def close(tx: Tx, old: AnyResource) -> None:
     """Record a generation's outcome and field owners, before either changes.
 
-    Also records its spec if that is missing, because the server or an older release of rmctl wrote it.
+    Also records the spec if it has no row yet, which happens if the server or an older release of rmctl wrote it.
     """
     if old.ref.kind in WITHOUT_HISTORY:
         return
@@ -162,13 +162,13 @@ def problem(resource: AnyResource) -> str:
 
 
 def record_readiness(tx: Tx, old: AnyResource, new: AnyResource) -> None:
-    """When a generation stops being ready, record when it had become ready, since the condition no longer shows it."""
+    """If a generation is no longer ready, record when it became ready, since the condition no longer shows that."""
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)
 
 
 def record_images(tx: Tx, old: AnyResource, owner: AnyResource) -> None:
-    """A status hook for kinds with image pins in `status.images`: records their digests with the generation."""
+    """Record the digests in `status.images` with the current generation. A status hook for kinds that pin images."""
     current = [pin for pin in owner.status.images if pin.digest]
     if not current or (old.status.images == owner.status.images and old.status.observed_generation == owner.generation):
         return
@@ -220,7 +220,10 @@ def list_undone(tx: Tx, resource: AnyResource) -> tuple[Generation, ...]:
 
 
 def origin(tx: Tx, resource: AnyResource) -> Origin:
-    """Return how the current generation was written. Generation 1 is never guarded or an undo, so it skips the read."""
+    """Return how the current generation was written.
+
+    Generation 1 is never guarded and never comes from an undo, so it needs no query.
+    """
     values = {"u": resource.uid, "g": resource.generation}
     row = tx.execute(_origin, values).first() if resource.generation > 1 else None
     if row is None:
@@ -252,7 +255,10 @@ def mark_undone(tx: Tx, uid: str, target: int, by: str) -> None:
 
 
 def retain_deleted(tx: Tx, resource: AnyResource) -> None:
-    """Retain the history of a resource that is being removed, replacing that of any earlier resource with its name."""
+    """Retain the history of a resource that is being removed.
+
+    This replaces the history of any previously deleted resource with the same name.
+    """
     ref = resource.ref
     if (
         ref.kind in NOT_RESTORED

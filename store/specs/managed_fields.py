@@ -15,7 +15,7 @@ from rmctl.store.db.tables import applied as table
 from rmctl.store.db.transaction import Tx
 
 LAST_APPLIED_PREFIX = "\x01"
-"""Prefixes the manager's name in the row that holds its full last apply. Manager names cannot contain it."""
+"""The manager name prefix for the row that holds a manager's last applied document. Real names cannot contain it."""
 
 _find = prepared(
     select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")),

@@ -1,6 +1,7 @@
 """Content-addressed storage for long texts: job files, and large specs in the change log.
 
-Other tables refer to them by digest. Every status write logs the whole resource, and jobs are written frequently.
+Other tables refer to a text by its digest. This saves space, because every status write appends the whole resource to
+the change log, and job statuses are written frequently.
 """
 
 from __future__ import annotations

@@ -40,7 +40,11 @@ class Outcome(Frozen):
 
 
 class Guard(Frozen):
-    """Guards an `apply --undo-on-failure` if it has a timeout, and otherwise a rollout with `onFailure: undo`."""
+    """A change that the server is watching, and will undo if it fails.
+
+    A guard with a timeout belongs to an `apply --undo-on-failure`. A guard without a timeout belongs to a rollout with
+    `onFailure: undo`.
+    """
 
     id: str
     by: str
@@ -49,7 +53,7 @@ class Guard(Frozen):
     members: tuple[Member, ...]
     timeout_seconds: float | None = None
     deadline: float | None = None
-    """Extended by the length of each suspension when the suspension ends."""
+    """The deadline in Unix seconds. When a suspension ends, the deadline is extended by its duration."""
     suspended_at: float | None = None
     outcome: Outcome | None = None
 

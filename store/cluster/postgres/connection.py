@@ -67,7 +67,10 @@ class PostgresConnection(SharedConnection):
             self._begin()
 
     def begin_verified(self, known: Position) -> int:
-        """Begin a snapshot that contains `known`, switching hosts if necessary. Returns its last commit number."""
+        """Begin a snapshot that includes the commit `known`, and return the number of the snapshot's last commit.
+
+        Switches to another host if necessary.
+        """
         for _ in range(2):
             self.begin(writing=False)
             head = find_head(self.driver, known)

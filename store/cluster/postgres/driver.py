@@ -71,7 +71,7 @@ class Driver(psycopg.Connection[Any]):
         return self.pgconn.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
     def wait(self, gen: Generator[Any, Any, T], *args: Any, **options: Any) -> T:
-        """Enforce the deadline here, where all of psycopg's I/O passes through. Raises TimedOut."""
+        """Wait for an operation, subject to the deadline. All of psycopg's I/O goes through here. Raises TimedOut."""
         try:
             return super().wait(self._with_deadline(gen), *args, **options)
         except TimedOut as error:
@@ -81,7 +81,10 @@ class Driver(psycopg.Connection[Any]):
             raise
 
     def _with_deadline(self, operation: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Wrap `operation`, which psycopg resumes when the socket is ready, and several times per second otherwise."""
+        """Wrap `operation` with a deadline check.
+
+        psycopg resumes the generator whenever the socket is ready, and several times per second even if it is not.
+        """
         deadline = monotonic() + self.timeout_seconds
         try:
             waits_for = next(operation)
@@ -93,7 +96,10 @@ class Driver(psycopg.Connection[Any]):
         raise TimedOut(self.timeout_message.format(seconds=self.timeout_seconds))
 
     def _abandon(self) -> None:
-        """Cancel and close. A backend waiting for a replica ignores a closed socket, and would hold its slot forever.
+        """Cancel the current statement, and close the connection.
+
+        Closing is not enough: a backend that is waiting for a replica ignores a closed socket, and would hold its
+        connection slot forever.
 
         PostgreSQL reports the commit as successful when that wait is cancelled, so the result must never be read.
         """

@@ -32,9 +32,10 @@ def open_engine(url: str) -> Engine:
 
 
 def engine_for(hosts: Hosts) -> Engine:
-    """As on SQLite, a transaction takes the write lock unless its connection has the execution option `rm_read`.
+    """Create an engine that connects through `hosts`.
 
-    A server's writer and readers bypass this, and begin their transactions directly on the driver.
+    As on SQLite, a transaction takes the write lock unless its connection has the execution option `rm_read`. A
+    server's writer and readers bypass this, and begin their transactions directly on the driver.
     """
     engine = create_engine(
         "postgresql+rmctl://",

@@ -134,7 +134,10 @@ class Hosts:
 
 
 def find_head(driver: Driver, known: Position) -> int | None:
-    """Return the newest commit number, or None if `known` is missing. Tolerates `known` having been trimmed."""
+    """Return the host's newest commit number, or None if it lacks the commit `known`.
+
+    A commit that has already been trimmed from the log does not count as missing.
+    """
     ((head, server),) = driver.execute(HISTORY, (known.number,)).fetchall()
     return int(head) if head >= known.number and server in (None, known.server) else None
 

@@ -171,7 +171,11 @@ class PostgresStore(SharedStore):
         )
 
     def _suspend(self, error: Unavailable) -> None:
-        """The writer has timed out. Unless it was waiting for the lock, the other connections are suspect too."""
+        """Suspend writes after the writer has timed out.
+
+        Unless it was only waiting for the lock, the database is unresponsive, so also suspend reads and reset the
+        connection pools.
+        """
         unresponsive = not isinstance(error, LockTimedOut)
         self.health.suspend(translate_error(error), reads=unresponsive)
         if unresponsive:
