@@ -200,7 +200,7 @@ def _node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> list[Fie
 
 
 def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:
-    """Report tiers that do not exist in any of the pools."""
+    """Report tiers that none of the pools defines."""
     known = {str(tier.get("name")) for pool in pools for tier in (lookups.pool(pool) or {}).get("tiers", ())}
     return [
         _unknown(f"spec.tiers[{index}]", "tier", name, known)
@@ -461,7 +461,10 @@ def _spare_pool(ref: Ref, spec: SparePoolSpec, lookups: Lookups) -> list[FieldEr
 
 
 def _spare_shape(spec: SparePoolSpec, pool: PoolSpec) -> list[FieldError]:
-    """Check the shape against the first elastic tier. Without one, spares are registered nodes: any shape is valid."""
+    """Check the shape against the pool's first elastic tier.
+
+    If the pool has no elastic tier, its spares are self-registered nodes, so any shape is valid.
+    """
     tier = pool.elastic_tier
     if tier is None:
         return []

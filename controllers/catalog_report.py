@@ -14,7 +14,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 
 
 def catalog_status(tier: Tier, catalogs: Mapping[str, TierCatalog]) -> CatalogStatus | None:
-    """Return the tier's catalog status, or None if it has no catalog and is not waiting for one."""
+    """Return the tier's catalog status, or None if the tier neither has a catalog nor is waiting for one."""
     catalog = catalogs.get(tier.name)
     if catalog is None or (catalog.query is None and catalog.awaits != tier.name):
         return None

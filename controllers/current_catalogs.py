@@ -24,7 +24,7 @@ def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
     """Return the pool's catalogs, marking tiers whose catalog is out of date as waiting for a refresh.
 
     Later elastic tiers wait too, since they would otherwise receive jobs that belong in a preferred tier. A draft
-    never triggers a refresh, so in a draft a tier does not wait if it can launch without a catalog.
+    never triggers a refresh, so its tiers wait only if they cannot launch instances without a catalog.
     """
     if not scheduling.clouds:
         return {}

@@ -26,11 +26,11 @@ from rmctl.resources.names import job_display_name
 PERMIT_TIMEOUT_SECONDS = 600.0
 """The default for owners that do not set `update.readyTimeoutSeconds`."""
 FINAL_SHARE_OF_DRAIN = 1 / 3
-"""The final fraction of a forced drain's timeout, during which it no longer waits for other jobs."""
+"""The final fraction of a forced drain's timeout, during which the drain no longer waits for permits."""
 
 
 class Urgency(IntEnum):
-    """Each level waives one more rule."""
+    """How urgent a disruption is. Each level waives one more rule than the level before it."""
 
     NORMAL = 0
     FORCED = 1
@@ -134,7 +134,7 @@ def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Jo
 def move_request(
     job: Job, siblings: Sequence[Job], urgency: Urgency, chosen: Callable[[Job], Strategy | None] = lambda _: None
 ) -> Request:
-    """Build the request for a move, which overlaps only if the moves of all co-located jobs do.
+    """Build the disruption request for a move. It counts as overlapping only if every co-located job's move overlaps.
 
     `chosen` returns the drain's strategy for a job that has not started moving.
     """

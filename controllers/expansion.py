@@ -159,9 +159,10 @@ def interruptions(
 
 
 def restarts(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
-    """Return True if the desired spec terminates the current instance. A cron run finishes with its original spec.
+    """Return True if applying the desired spec terminates the current instance.
 
-    `run` is the instance's run fingerprint. It differs from the current spec's while that spec's image is being pulled.
+    An active cron run is never terminated, and finishes with its original spec. `run` is the instance's run
+    fingerprint, which differs from that of the current spec while the spec's image is being pulled.
     """
     return needs_new_instance(current, desired, run) and not (current.is_cron and desired.is_cron)
 
@@ -280,7 +281,7 @@ def _job(
 
 
 def _with_reference_labels(job: ExpectedJob) -> ExpectedJob:
-    """Add a label for each other bundle that the job references, so that it is enqueued when those jobs move."""
+    """Add a label for each other bundle that the job references, so that address changes there trigger a reconcile."""
     others = {uses_label(reference.bundle): "true" for reference in job.references if reference.bundle}
     return replace(job, labels={**job.labels, USES_OTHERS: "true", **others}) if others else job
 
@@ -419,7 +420,7 @@ def problems(
 ) -> Iterator[FieldError]:
     """Report unsatisfiable rules: co-located jobs that must also be separated, or that request the same port.
 
-    `ports` maps each job to its host ports, including inherited ones. `together` maps it to the jobs on its node.
+    `ports` maps each job to its host ports, including inherited ones. `together` maps each job to its co-located jobs.
     """
     joined = groups(spec)
     earlier: list[str] = []
@@ -468,7 +469,8 @@ def _chain(spec: BundleSpec, start: str, end: str) -> list[str]:
 def run_fingerprint(spec: JobSpec) -> str:
     """Return a fingerprint of the fields that restart the instance when they change.
 
-    Defaults are omitted, so neither setting a default explicitly nor a new field in a later release causes a restart.
+    Default values are omitted, so that setting a field to its default, or upgrading to a release that adds a field,
+    does not cause a restart.
     """
     cached = _fingerprints.get(id(spec))
     if cached is not None and cached[0] is spec:
@@ -491,7 +493,8 @@ def run_fingerprint(spec: JobSpec) -> str:
 def _files_of_run(spec: JobSpec) -> Document:
     """Return the file data that restarts the instance when it changes.
 
-    With a reload signal, text files are updated in place. However, mounts cannot be added to a running container.
+    With a reload signal, text files are updated in place, so their contents are ignored. Absolute paths still count,
+    because mounts cannot be added to a running container.
     """
     if spec.reload_signal is None:
         return {path: file.content for path, file in spec.files.items()}

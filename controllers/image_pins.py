@@ -47,7 +47,7 @@ def pin_bundle(
         restarted_at = latest((bundle.spec.restarted_at, None if sole is None else sole.spec.restarted_at))
         pin = _pin(entry, slots[0].desired, slots, restarted_at, bundle.status.images, restorable)
         pins.append(pin)
-        # A lone job records its own digest. Leaving it out of the spec lets `rmctl restart JOB` resolve the tag again.
+        # A single job keeps the digest in its status, not its spec, so `rmctl restart JOB` resolves the tag again.
         if len(slots) > 1 or _reported_digest(slots[0], restarted_at) is None:
             pinned |= {name: with_digest(documents[name], (pin,)) for name in slots_by_name}
     return tuple(pins), pinned
@@ -99,7 +99,10 @@ def _pin(
 
 
 def _surviving_digests(slots: Iterable[Slot]) -> Iterator[str]:
-    """Yield the digests of instances that an undo leaves running. After a restart, they may differ from the history."""
+    """Yield the digests of the instances that an undo leaves running.
+
+    These can differ from the digests in the history, because a restart resolves the tag again.
+    """
     for desired, job in slots:
         if job is not None and job.status.image_digest is not None:
             same_run = desired.model_copy(update={"restarted_at": job.spec.restarted_at, "node": job.spec.node})

@@ -1,4 +1,4 @@
-"""The single description of a cloud instance, and the values derived from it.
+"""The canonical description of a cloud instance, and the values derived from it.
 
 The description is stored in the node's spec when the launch is decided. The shape used for scheduling, the launch
 request and the agent's flags are all derived from it, so the node that boots matches the node that was planned.
@@ -37,7 +37,10 @@ def describe(tier: Tier, shape: InstanceShape, catalog: TierCatalog = NO_CATALOG
 
 
 def description_of(node: Node, pool: PoolSpec | None) -> InstanceDescription | None:
-    """Return the node's description, or None if it joined on its own. Nodes from older releases use their tier's."""
+    """Return the node's instance description, or None if the node is self-registered.
+
+    Nodes launched by older releases have no stored description, so it is derived from their tier.
+    """
     if node.spec.provider == "agent" or node.spec.instance is not None:
         return node.spec.instance
     tier = None if pool is None else pool.tier(node.spec.tier or "")

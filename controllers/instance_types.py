@@ -1,4 +1,4 @@
-"""Selects the instance types that a tier can launch from its spec and catalog, and explains the exclusions."""
+"""Uses a tier's spec and catalog to select the instance types that it can launch, and explains any exclusions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ class Exclusion(Enum):
 
 
 def shapes_of(tier: Tier, catalog: TierCatalog) -> tuple[InstanceShape, ...]:
-    """Return the shapes in launch order: by price, or else declared types first and then each pattern's by price."""
+    """Return the shapes in launch order.
+
+    If the tier chooses the cheapest type, they are sorted by price. Otherwise the declared types come first, followed
+    by the matches of each pattern, sorted by price.
+    """
     shapes = [_priced(tier, catalog, shape) for shape in tier.candidate_instance_types]
     taken = {shape.instance_type for shape in shapes}
     for pattern in tier.instance_types:

@@ -22,7 +22,7 @@ def _kill() -> None:
 
 
 class Failpoint:
-    """Kills the server at `NAME`, or on the COUNTth hit for `NAME:COUNT`. An empty string disables it."""
+    """Kills the server at the failpoint `NAME`, or on its Nth hit with `NAME:N`. An empty string disables it."""
 
     def __init__(self, text: str, kill: Callable[[], None] = _kill) -> None:
         self._name, _, count = text.partition(":")

@@ -61,7 +61,7 @@ def render_text(_logger: Any, _method: str, entry: MutableMapping[str, Any]) -> 
 
 
 class LoopErrorHandler:
-    """An event loop exception handler that logs a listener's repeated errors at most once every ten seconds."""
+    """An event loop exception handler that logs resource exhaustion errors at most once every ten seconds."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now

@@ -43,7 +43,7 @@ def run(
     log: str | None = None,
     store: str | None = None,
 ) -> int:
-    """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a local problem."""
+    """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a host error."""
     from rmctl.cli.server import logging as server_log
     from rmctl.cli.server import settings as server_settings
     from rmctl.cli.server.clouds import check_agent_address, connect

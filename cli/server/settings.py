@@ -212,7 +212,7 @@ class ServerSettings(Frozen):
 def read(
     flags: Mapping[str, Any], *, config: Path | None = None, environment: Mapping[str, str] | None = None
 ) -> ServerSettings:
-    """Read the settings from all sources. Raises Invalid with every error."""
+    """Read the settings from all sources. Raises Invalid, listing every error found."""
     variables = os.environ if environment is None else environment
     merged: dict[str, Any] = {}
     if config is not None:

@@ -9,7 +9,7 @@ STORE_HELP = "PostgreSQL database (postgresql://USER@HOST/DATABASE)"
 
 
 def store_problem(url: str) -> str | None:
-    """Return what is wrong with a store URL, if anything. Only its scheme is quoted, as a password may follow."""
+    """Return the problem with a store URL, if any. The message quotes only the scheme, to avoid leaking a password."""
     if not url.startswith(SCHEMES):
         start = url.partition(":")[0].partition("=")[0]
         return f'expected postgresql://USER@HOST/DATABASE, got "{start}{"" if start == url else "…"}"'

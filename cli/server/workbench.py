@@ -21,11 +21,11 @@ from rmctl.resources.names import display_ref
 PATH = "/apis/rmctl/v1/definitions/workbench"
 BACKLOG = 64
 TERMINAL_ENV_VARS = ("TERM", "PYTHONBREAKPOINT")
-"""Environment variables that are passed to a definition here, but not on the server."""
+"""Terminal environment variables that a definition receives in development mode, but not on the server."""
 
 
 def run_workbench(session: Session, kinds: Sequence[str]) -> int:
-    """Run until Ctrl-C. Raises UsageProblem if the current directory has no definition of the kind."""
+    """Run until Ctrl-C. Raises UsageError if the current directory has no definition of the kind."""
     files = {kind: Path.cwd() / ".rm" / DIRECTORY / f"{kind}{SUFFIX}" for kind in kinds}
     for kind, path in files.items():
         if not path.is_file():

@@ -58,9 +58,9 @@ def preview_lines(preview: Document) -> Iterator[str]:
     rows = [(f"→ {node.get('node')}", _devices(node), _score(node)) for node in candidates]
     yield from map(safe, table_lines(rows))
     if preview.get("preemptible"):
-        others = preview["preemptible"]
-        names = ", ".join(f"reservation/{name}" for name in others.get("reservations", ()))
-        yield safe(f"would fit from {others.get('startsAt')} by preempting {names}")
+        preemptible = preview["preemptible"]
+        names = ", ".join(f"reservation/{name}" for name in preemptible.get("reservations", ()))
+        yield safe(f"would fit from {preemptible.get('startsAt')} by preempting {names}")
 
 
 def _devices(node: Document) -> str:

@@ -16,7 +16,10 @@ WIDE = ("GENERATION", "ADDRESS", "LABELS")
 
 
 class Summary(NamedTuple):
-    """A table row. `document` has at least a kind and metadata. `sentence` and `facts` are set only for single gets."""
+    """A table row.
+
+    `document` has at least a kind and metadata. `sentence` and `facts` are set only when fetching a single resource.
+    """
 
     document: Document
     ready: str
@@ -33,7 +36,7 @@ class Summary(NamedTuple):
 
     @property
     def is_finished(self) -> bool:
-        """True if lists hide the resource unless `--all` is passed."""
+        """True if the resource has finished, in which case it is listed only with `--all`."""
         return progress.is_finished(str(self.document.get("kind")), self.reason)
 
 

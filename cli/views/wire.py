@@ -1,4 +1,4 @@
-"""Accessors for wire documents that tolerate the fields another server version may omit."""
+"""Accessors for wire documents, which tolerate fields that are missing in other server versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pool of reusable runner processes, which a development session can stand in for."""
+"""A pool of reusable runner processes, with support for substituting a development session for a runner."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class RunnerPool:
     def release(self, process: RunnerProcess | DevRunner, response: Document) -> None:
         """Return a runner to the pool, unless it was interrupted or its last response marks it as not reusable.
 
-        A runner that still has `busy` threads is killed. Beyond MAX_IDLE runners, the longest-idle one is stopped.
+        A runner with leftover threads is killed. If more than MAX_IDLE runners are idle, the oldest is stopped.
         """
         if isinstance(process, DevRunner) or process.interrupted or not _reusable(response):
             self.retire(process, now="busy" in response)

@@ -31,7 +31,7 @@ class Entry(NamedTuple):
     resource: Pending
     shape: Hashable
     request: Request | None
-    """Set if the job is unschedulable and needs unclaimed capacity. Excludes the demands of its siblings."""
+    """Set if the job is unschedulable and needs unreserved capacity. Its siblings' requirements are not included."""
 
 
 class Backlog:
@@ -43,7 +43,7 @@ class Backlog:
     """
 
     def __init__(self, view: FleetView, *, by_name: bool) -> None:
-        """Set `by_name` if a plugin may reject jobs by name, in which case no two jobs are interchangeable."""
+        """Pass `by_name=True` if a plugin may reject jobs by name, in which case no two jobs are interchangeable."""
         self.job_count = 0
         self._view = view
         self._by_name = by_name
@@ -59,12 +59,12 @@ class Backlog:
         self._ready_since = math.inf
         self._offered: set[str] = set()
         self._freed_nodes: set[str] | None = set()
-        """None if capacity was added by anything other than a release."""
+        """The nodes on which allocations were released, or None if capacity was also added in some other way."""
         self._freed_bundles: set[tuple[str | None, str]] = set()
 
     @property
     def is_ready(self) -> bool:
-        """True if `offer` has work to do that no queued key will trigger."""
+        """True if a round of offers is in progress but no offer is outstanding, so `offer` must be called."""
         return self._offering and self._offer is None
 
     def __iter__(self) -> Iterator[Pending]:
@@ -100,7 +100,7 @@ class Backlog:
             self._unblocked.pop(entry.shape, None)
 
     def unblock(self, released: Allocation | None = None) -> None:
-        """Unblock all shapes because the pool has new capacity. Pass `released` if it came from a release."""
+        """Unblock all shapes because the pool has new capacity. `released` is the allocation that freed it, if any."""
         if not self._entries:
             return
         self._offering, self._offer, self._unblocked = True, None, dict(self._shapes)
@@ -114,7 +114,8 @@ class Backlog:
     def is_outranked(self, uid: str) -> bool:
         """Return True if the job must yield the node it found to a higher-ranked job that may also fit there.
 
-        If the job fits while its shape is blocked, capacity appeared without a notification, so any job ahead may fit.
+        If the job fits although its shape is blocked, capacity has appeared without a notification. In that case, any
+        higher-ranked job may fit.
         """
         entry = self._entries.get(uid)
         if entry is None:
@@ -123,7 +124,7 @@ class Backlog:
         return head is not None and head.rank < entry.rank
 
     def defer(self, uid: str) -> None:
-        """Give an outranked job its own offer, since it is known to fit even if the head of its shape does not."""
+        """Schedule a separate offer for an outranked job, which is known to fit even if its shape's head does not."""
         entry = self._entries.get(uid)
         if entry is None:
             return
@@ -138,7 +139,7 @@ class Backlog:
         return entry.request is not None and entry.shape not in self._unblocked
 
     def offer(self, tx: Tx) -> None:
-        """Enqueue the next head, once the previous one has been reconciled."""
+        """Enqueue the next job to offer capacity to, once the previous job has been reconciled."""
         if not self._offering:
             return
         if self._offer is not None:
@@ -160,7 +161,7 @@ class Backlog:
         self._reset()
 
     def _find_head(self) -> Entry | None:
-        """Return the first job of any unblocked shape. Shapes that cannot fit on the freed nodes are blocked again."""
+        """Return the highest-ranked job in any unblocked shape, blocking shapes that cannot fit on the freed nodes."""
         for entries in sorted(self._unblocked.values()):
             if self._may_fit(entries[0]):
                 return entries[0]
@@ -178,7 +179,10 @@ class Backlog:
 
 
 def _rank(resource: Pending) -> tuple[bool, int, float]:
-    """Rank by priority, then age. Preempting reservations go first, or their victims would win capacity and lose it."""
+    """Rank by priority, then by age.
+
+    Preempting reservations rank first. Otherwise their victims would be granted capacity, only to lose it again.
+    """
     since = resource.status.waiting_since or resource.created_at
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, 0, since
@@ -196,7 +200,7 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
     """Return the shape and request for the job's `Entry`. Jobs with the same shape fit on the same nodes.
 
     Sibling rules are compared as written, not resolved to nodes, so a shape never goes stale. Jobs that are waiting
-    for something other than capacity have their own triggers, and are grouped by what they are waiting for.
+    for something other than capacity are enqueued by other events, and are grouped by their reason for waiting.
     """
     status = job.status
     state = (_reason(job), status.data_node)

@@ -64,7 +64,7 @@ class Release:
 
 @dataclass(frozen=True)
 class Preempt:
-    """End the bookings and jobs of a reservation that has agreed to yield to the one being reconciled.
+    """End the bookings and jobs of a reservation that has agreed to yield to the reservation being reconciled.
 
     `at` is a Unix time; None means now. The jobs are notified, and hold their capacity until they have stopped.
     """
@@ -73,7 +73,7 @@ class Preempt:
     at: float | None = None
 
     def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
-        """Raises InsufficientCapacity if the other reservation has not agreed to yield, or has withdrawn."""
+        """Raises InsufficientCapacity if the other reservation has not agreed to yield, or no longer agrees."""
         other = resources.find(tx, self.reservation)
         booked = () if other is None else ledger.list_allocations(tx, uid=other.uid)
         if not isinstance(other, Reservation) or not booked:
@@ -88,7 +88,7 @@ class Preempt:
 
 @dataclass(frozen=True)
 class Absorb:
-    """Charge expired jobs to the reservation being reconciled until they have stopped.
+    """Charge jobs whose reservation has ended to the reservation being reconciled, until they have stopped.
 
     This lets the reservation claim the capacity that they are still using.
     """
@@ -124,10 +124,10 @@ class RequireUnconsumed:
 
 @dataclass(frozen=True)
 class TakeSlot:
-    """Acquire a move slot for a job, or only queue for one if no limit is given.
+    """Acquire a move slot for a job or, if no limit is given, only add the job to the queue for a slot.
 
-    The limit is the maximum number of concurrent moves in the pool. The decision is rejected if the limit has been
-    reached, or if the bundle's other replica is moving.
+    `most` is the limit on concurrent moves in the pool. The decision is rejected if the limit has been reached, or if
+    the bundle's other replica is moving.
     """
 
     slot: MoveSlot
@@ -191,7 +191,7 @@ class Unblock:
 
 @dataclass(frozen=True)
 class TagSpare:
-    """Update fields in a node's `spare`, or turn it into a regular node if `fields` is None."""
+    """Update fields in a node's `spec.spare`, or turn the spare into a regular node if `fields` is None."""
 
     node: str
     fields: Document | None

@@ -1,4 +1,4 @@
-"""Starts, tightens and cancels drains, of which each node has at most one."""
+"""Starts, tightens and cancels drains, allowing at most one drain per node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ from rmctl.store.db.transaction import Tx
 
 
 class DrainResult(NamedTuple):
-    """`tightened`: a running drain became forced or now ends earlier. `unchanged`: it was already as strict."""
+    """The result of a drain request.
+
+    The outcome is `tightened` if a running drain became forced or now ends earlier, and `unchanged` if it was already
+    at least as strict as the request.
+    """
 
     drain: Drain
     outcome: Literal["created", "tightened", "unchanged"]

@@ -15,7 +15,7 @@ from rmctl.store.db.transaction import Tx
 
 
 class InterruptionResult(NamedTuple):
-    """The outcome is `unchanged` if the notice repeats the node's current notice or is weaker than it."""
+    """The result of storing a notice. The outcome is `unchanged` if it is a duplicate or a less severe notice."""
 
     interruption: Interruption
     outcome: Literal["created", "changed", "unchanged"]
@@ -48,7 +48,7 @@ def record(tx: Tx, node: str, document: Document) -> InterruptionResult:
 
 
 def _is_same(existing: InterruptionSpec, notice: InterruptionSpec) -> bool:
-    """Compare notices by deadline, or by the time they were noticed if they have no deadline."""
+    """Compare notices by deadline or, if they have no deadline, by the time at which they were detected."""
     if existing.kind != notice.kind or existing.deadline != notice.deadline:
         return False
     return notice.deadline is not None or (notice.noticed_at is not None and notice.noticed_at == existing.noticed_at)

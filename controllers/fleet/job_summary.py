@@ -16,7 +16,7 @@ from rmctl.resources.values import changed
 
 class JobSummary(NamedTuple):
     plans: bool
-    """Whether the job has been planned. The actual count is hidden, since it grows with every placement attempt."""
+    """Whether placement has been attempted. The attempt count is hidden, since it changes with every attempt."""
     phase: str
     observed_generation: int
     history_generation: int

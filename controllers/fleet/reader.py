@@ -77,11 +77,14 @@ class FleetReader(Reader):
         return device_bookings.devices_of(self._tx, node)
 
     def refusals(self, node: str, since: float) -> Sequence[EffectRecord]:
-        """Return the starts that the node rejected after a Unix time, oldest first, excluding invalid specs."""
+        """Return the starts that the node has rejected since a Unix time, oldest first, except for invalid specs."""
         return effects.rejected_starts(self._tx, node, since)
 
     def early_exits(self, node: str, since: float, within: float) -> Sequence[Instance]:
-        """Return instances that exited on their own after `since`, within `within` seconds of starting, never ready."""
+        """Return the instances that exited unprompted, soon after starting, without ever becoming ready.
+
+        `since` is the earliest exit time to include, and `within` is the upper bound on the run time, in seconds.
+        """
         return nodes.list_early_exits(self._tx, node, since, within)
 
     def blocks(self, node: str) -> Sequence[NoSchedule]:
@@ -107,15 +110,15 @@ class FleetReader(Reader):
         return self._fleet.backlog(pool).job_count
 
     def is_outranked(self, job: Job) -> bool:
-        """Return True if a pending job ahead of this job may fit. Previews ignore the backlog."""
+        """Return True if a job ahead of this one in the backlog may fit. Previews ignore the backlog."""
         return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid)
 
     def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
-        """Return the schedulable nodes that have not connected since the server started, and True if none has."""
+        """Return the schedulable nodes that have not connected since startup, and whether that is all of them."""
         return self._fleet.unconnected_nodes(pool)
 
     def pending_reservations(self, pool: str, own: Ref) -> Sequence[Reservation]:
-        """Return the pool's pending reservations, oldest first. Paused reservations other than `own` are excluded."""
+        """Return the pool's pending reservations, oldest first. Paused reservations are excluded, except for `own`."""
         return tuple(
             reservation
             for reservation in self._fleet.pending_reservations(pool)

@@ -34,7 +34,7 @@ def delete_expired(tx: Tx) -> list[Callable[[Tx], None]]:
 
 
 def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
-    """Prune old cron runs: a per-minute job accumulates 40,000 effects per month, and every reconcile reads them."""
+    """Prune old cron runs. A job that runs every minute adds 40,000 effects per month, which every reconcile reads."""
     keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, tx.now - CRON_RUN_RETENTION_SECONDS)
     return [
         partial(retention.drop_effects, keys=keys[start : start + DELETE_BATCH_SIZE])

@@ -25,7 +25,7 @@ CHECK_SECONDS = 1.0
 class SilenceDetector:
     """Checks once per second for nodes that have stopped responding, and enqueues them.
 
-    The manager starts and stops it. Any node that it misses is caught by the node's own periodic reconcile.
+    The manager starts and stops the detector. If it misses a node, that node's periodic reconcile acts as a fallback.
     """
 
     def __init__(self, store: Store, environment: Environment, epoch: ClockEpoch) -> None:

@@ -29,7 +29,7 @@ def check_unconsumed(tx: Tx, node: str) -> None:
 
 
 def tag(tx: Tx, node: str, fields: Document | None) -> None:
-    """Update fields in the node's `spare`, or remove it if `fields` is None."""
+    """Update fields in the node's `spec.spare`, or remove `spec.spare` entirely if `fields` is None."""
     spare_node = _find(tx, node)
     if spare_node is None or spare_node.deleting:
         return

@@ -1,6 +1,6 @@
 """An in-memory index of every resource's status, shared by alerts, metrics and the web pages.
 
-It is derived from the change log on demand: writes never update it, and the first reader after a change catches up.
+The index is updated lazily from the change log: writes never touch it, and the first read after a change refreshes it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class StatusEntry(NamedTuple):
     message: str
     since: float
     cause: str
-    """The message without the state that `reason` already names, if the status stores the two separately."""
+    """The message without its leading state description, if the status stores the cause separately."""
     stalled: bool
     down: bool
     node: str
@@ -123,7 +123,7 @@ class StatusSnapshot:
     corrupt: Mapping[str, Ref] = field(default_factory=dict)
     """Resources whose rows fail checksum verification, keyed by uid."""
     limited_to: frozenset[str] | None = None
-    """The projects that a project-scoped caller can access. Such callers see nothing about the fleet."""
+    """The projects that a project-scoped caller can access. Fleet-wide resources are hidden from such callers."""
 
     def __len__(self) -> int:
         return sum(map(len, self.by_kind.values()))
@@ -195,7 +195,7 @@ class StatusIndex:
             return snapshot
 
     def on_commit(self, notifications: Sequence[object]) -> None:
-        """Publish the staged snapshot. Otherwise every write would catch up from the last read-only snapshot."""
+        """Publish the staged snapshot, so that later writes need not catch up from the last read-only snapshot."""
         staged, self._staged = self._staged, None
         if staged is not None and any(notification is staged for notification in notifications):
             self._committed = staged
@@ -205,7 +205,7 @@ def _caught_up(old: StatusSnapshot, tx: Tx) -> StatusSnapshot:
     head = changes.head(tx)
     if head <= old.revision:
         return old
-    if old.revision < 0 or changes.oldest(tx) > old.revision + 1:  # the change log has been pruned since
+    if old.revision < 0 or changes.oldest(tx) > old.revision + 1:  # first read, or the log was pruned
         return _updated(old, head, {*old.by_uid, *old.corrupt}, listing.everything(tx))
     uids = listing.changed_since(tx, old.revision)
     return _updated(old, head, set(uids), listing.rows_of(tx, uids))

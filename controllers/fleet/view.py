@@ -111,7 +111,7 @@ class Fleet:
             yield
 
     def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
-        """Return the schedulable nodes that have not connected since the server started, and True if none has."""
+        """Return the schedulable nodes that have not connected since startup, and whether that is all of them."""
         if pool not in self._unconnected_cache:
             self._unconnected_cache[pool] = self._find_unconnected(pool)
         return self._unconnected_cache[pool]
@@ -168,7 +168,7 @@ class Fleet:
         self._devices = {node: node_devices_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
         self._facts = {facts.node: facts for facts in nodes.all_facts(tx)}
         self._unconnected = {name for name, facts in self._facts.items() if not facts.connected}
-        for allocation in ledger.list_allocations(tx):  # before the nodes, so each sums its claims only once
+        for allocation in ledger.list_allocations(tx):  # before the nodes, so totals are computed only once
             self.view.put_claim(claim_of(allocation))
         for node in resources.list_all(tx, "node"):
             assert isinstance(node, Node)
@@ -241,7 +241,7 @@ class Fleet:
                 pass
 
     def _update_pool(self, pool: Pool) -> None:
-        """Only a spec change can add capacity. Changes to the status totals are ignored."""
+        """Apply changes to the pool's spec. Status changes are ignored, because they cannot add capacity."""
         if self._pools.get(pool.name) != pool.spec:
             self._pools[pool.name] = pool.spec
             self._tiers[pool.name] = {tier.name: tier.kind for tier in pool.spec.tiers}
@@ -382,7 +382,7 @@ def claim_of(allocation: Allocation) -> Claim:
 def less_open(before: NodeView, after: NodeView) -> bool:
     """Return True if only the NoSchedule reasons changed, and the node accepts no job that it rejected before.
 
-    For a whole-node lease, only dedications matter.
+    Removing a dedication always counts as opening the node, because it may allow a whole-node lease.
     """
     if replace(before, no_schedule=after.no_schedule) != after:
         return False

@@ -73,7 +73,7 @@ class InterruptionView:
     jobs: Mapping[Ref, Job] = field(default_factory=dict)
     """Jobs that are on the node, or were during an earlier reconcile."""
     holds_volumes: bool = False
-    """Only read for a new notice."""
+    """Whether any job has volumes on the node. This is only checked for a new notice."""
 
 
 class InterruptionController:
@@ -248,7 +248,7 @@ def _summary(drain: Drain | None, previous: DrainSummary | None) -> DrainSummary
 
 
 def _next_check(node: Node, status: InterruptionStatus, now: float) -> float | None:
-    """Return the requeue delay. An unresponsive node is polled until it is lost; after that, it enqueues this."""
+    """Return the requeue delay. A lost node is not polled, since any change to it enqueues the interruption."""
     if node.status.phase in GONE_PHASES or status.lapses_at is None or (node.status.terminate and not status.jobs):
         return None
     remaining = status.lapses_at - now

@@ -30,7 +30,7 @@ class DiscoveredFiles:
 class SearchPath:
     """The directories to search. A project's own directory shadows the user's, which shadows the `shipped` one.
 
-    Each has one subdirectory for definitions, which is searched by default, and one for workflows.
+    Each directory has one subdirectory for definitions and another for workflows. `directory` selects which to search.
     """
 
     user: Path

@@ -62,7 +62,7 @@ class FileWatch:
 
 
 def _definition_stamps(paths: frozenset[Path]) -> dict[Path, object]:
-    """Return a stamp per definition file that changes whenever the file or a sibling module changes."""
+    """Return a stamp for each definition file. The stamp changes whenever the file or a sibling module does."""
     modules = {directory: _stamps(find_modules(directory)) for directory in {path.parent for path in paths}}
     return {path: (_stamp(path), modules[path.parent]) for path in paths}
 

@@ -133,11 +133,13 @@ class RunnerProcess(ChildProcess):
         """Describe how the process exited, including its last line of output. The process must have been stopped."""
         code = self.exit_code
         assert code is not None
-        how = f"killed by signal {-code}" if code < 0 else f"exited with code {code}"
-        return f"the runner was {how}{self._last_line()}" if code < 0 else f"the runner {how}{self._last_line()}"
+        outcome = f"killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        return (
+            f"the runner was {outcome}{self._last_line()}" if code < 0 else f"the runner {outcome}{self._last_line()}"
+        )
 
     def location_suffix(self) -> str:
-        """Return ", at FILE:LINE" for where the reconcile was interrupted, or "" if unknown."""
+        """Return the location at which the reconcile was interrupted, as ", at FILE:LINE", or "" if it is unknown."""
         locations = [line for line in self.tail.splitlines() if line.startswith(LOCATION_PREFIX)]
         return f", at {locations[-1].removeprefix(LOCATION_PREFIX)}" if locations else ""
 

@@ -20,9 +20,10 @@ CONNECT_SECONDS = 5.0
 
 
 class DevRunner:
-    """The server's end of a session, for one reconcile. Raises OSError or ConnectionClosed if the terminal is closed.
+    """The server's end of a development session, used for a single reconcile.
 
-    `pid` is the terminal process's PID. The environment and the masking of `secrets` are the same as for a runner.
+    `pid` is the PID of the process in the terminal. The environment and the masking of `secrets` are the same as for a
+    runner. Raises OSError or ConnectionClosed if the terminal has been closed.
     """
 
     deadline = DEADLINE_SECONDS

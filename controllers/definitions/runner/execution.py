@@ -25,7 +25,7 @@ MAX_FILES = 100
 
 
 def resolve(definition: Definition, specs: list[Any]) -> Document:
-    """Validate specs, returning either the initial status or the errors for each."""
+    """Validate specs. Return each spec's initial status if it is valid, or its errors otherwise."""
     return {"proposals": [_proposal(definition, spec) for spec in specs], "deadline": definition.deadline}
 
 
@@ -94,7 +94,10 @@ def reconcile(
 
 
 def _triggers(definition: Definition, resource: Any, clock: Clock) -> Document:
-    """Return the triggers that requeue a settled resource. Files are checked first, so that no change is missed."""
+    """Return the triggers that requeue a settled resource.
+
+    Watched files are stamped before the reconcile runs, so that a change made during it is not missed.
+    """
     triggers: Document = {}
     if definition.every is not None:
         triggers["every"] = definition.every

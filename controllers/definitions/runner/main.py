@@ -79,7 +79,10 @@ class Runner:
         self._cancel_task = cancel
 
     def _ask(self, request_number: int, message: Document) -> Document:
-        """Send a request to the server. Concurrent tasks are serialized, and cannot send after the reconcile ends."""
+        """Send a request to the server and wait for the response.
+
+        Requests from concurrent tasks are serialized. Raises EndReconcile if the reconcile has already finished.
+        """
         with self._request_lock:
             if request_number != self._request_number:
                 raise EndReconcile(0.0, "the reconcile has already finished")

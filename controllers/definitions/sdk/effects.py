@@ -26,7 +26,7 @@ class Finished(Generic[T]):
 
 
 class EndReconcile(BaseException):
-    """Ends the current reconcile, and requeues the resource after `after` seconds.
+    """Ends the current reconcile and requeues the resource, with `after` as the delay in seconds.
 
     If `unready` is not empty, `Ready` is set to False with that reason in the meantime.
     """
@@ -139,7 +139,10 @@ class PendingAwaits:
         self._started: list[tuple[Coroutine[Any, Any, Any], str]] = []
 
     def start(self, steps: Generator[Step, Any, Any], call: str) -> Any:
-        """Return the steps' result, or a coroutine in async code. `call` labels the error for a missing await."""
+        """Run the steps and return their result or, in async code, return a coroutine that does so.
+
+        `call` names the method in the error that is raised if the coroutine is never awaited.
+        """
         if not self._is_async:
             return run_steps(steps, self._ask)
         coroutine = run_steps_async(steps, self._ask)
@@ -167,7 +170,10 @@ class PendingAwaits:
         return value
 
     def _find_unawaited(self, *states: str) -> str:
-        """Return the error for the first coroutine in one of these states, or "". Closes any that never started."""
+        """Return the error message for the first coroutine in one of these states, or "" if there is none.
+
+        Coroutines that never started are closed.
+        """
         unawaited = [
             (coroutine, error) for coroutine, error in self._started if inspect.getcoroutinestate(coroutine) in states
         ]

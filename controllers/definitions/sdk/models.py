@@ -110,9 +110,9 @@ def resource_manager(
 ) -> Callable[[Callable[..., Result | Any]], Definition]:
     """Define a custom kind from a sync or async function `reconcile(ctx, resource)`.
 
-    `deadline` is the reconcile timeout in seconds. A settled resource is reconciled again about every `every` seconds,
-    on the five-field `cron` schedule (in `time_zone`), and whenever a file returned by `watch(resource)` changes.
-    Raises ValueError for invalid arguments.
+    `deadline` is the reconcile timeout in seconds. A settled resource is reconciled again at roughly the interval given
+    by `every` (in seconds), on the five-field `cron` schedule (in `time_zone`), and whenever a file returned by
+    `watch(resource)` changes. Raises ValueError for invalid arguments.
     """
     if not isinstance(name, str) or not KIND.fullmatch(name):
         raise ValueError(f'name "{name}": must match {KIND.pattern}')
@@ -140,7 +140,7 @@ def resource_manager(
 
 
 def _check_status(model: type[BaseModel], *, starts_empty: bool) -> None:
-    """Raise ValueError if the model has reserved fields, or has required fields but `starts_empty`."""
+    """Raise ValueError if the model has reserved fields, or has required fields and no initial status to fill them."""
     _check_reserved(info.alias or name for name, info in model.model_fields.items())
     required = [info.alias or name for name, info in model.model_fields.items() if info.is_required()]
     if starts_empty and required:

@@ -25,8 +25,8 @@ KEEP = Keep()
 class Result:
     """The result of a reconcile.
 
-    `after` is the requeue delay in seconds, or None if the resource is settled. If `finalizers` is None they are left
-    unchanged, whereas a `status` of None clears the status.
+    `after` is the requeue delay in seconds, or None if the resource is settled. Setting `finalizers` to None leaves the
+    finalizers unchanged, whereas setting `status` to None clears the status.
     """
 
     after: float | None = None

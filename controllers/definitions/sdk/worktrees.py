@@ -42,7 +42,7 @@ Clone = Annotated[str, Field(max_length=512), AfterValidator(_clone)]
 
 
 class Place(NamedTuple):
-    """A worktree's location and the credentials for fetching into it. Each resource has one per `number`."""
+    """A worktree's location and the credentials for fetching into it. `number` is unique within the resource."""
 
     clone: str
     name: str
@@ -97,7 +97,7 @@ class Occupied(Status):
         return self.worktree is not None and self.worktree.run == self.run.key
 
     def strays(self, place: Place | None) -> bool:
-        """Return True if the worktree is not at `place` and is not in use by a run."""
+        """Return True if a worktree exists somewhere other than `place`, and no run is using it."""
         path = None if place is None else place.path
         return self.worktree is not None and self.worktree.path != path and not self.has_begun
 
@@ -117,7 +117,7 @@ class Begun(Generic[S]):
 class Later(Generic[S]):
     """The run or removal has to wait. `words` explains why, and `reason` is set if there is a problem.
 
-    Pass this to `later`, which stores the status and requeues the resource after `after` seconds.
+    Pass this to `later`, which stores the status and requeues the resource, with `after` as the delay in seconds.
     """
 
     status: S
@@ -166,7 +166,7 @@ async def is_active(ctx: Context, asked: Asked) -> bool:
 
 
 async def vacated(ctx: Context, status: S) -> Later[S]:
-    """Remove the worktree once its run has finished. The result's `words` is empty if there was no worktree."""
+    """Remove the worktree once its run has finished. If there is no worktree, the result's `words` field is empty."""
     claim = status.worktree
     if claim is None:
         return Later(status, "")

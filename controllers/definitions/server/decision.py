@@ -73,7 +73,7 @@ def decision_of(
     now: float,
     random: RandomSource,
 ) -> Decision:
-    """Build the decision for a response. `again` forces a requeue even if the resource settled."""
+    """Build the decision for a response. If `again` is true, the resource is requeued even if it has settled."""
     own = resource.status.own if response.status is None else response.status
     merged = merge_conditions(resource, tuple(map(_shorten, response.conditions)))
     after = response.after

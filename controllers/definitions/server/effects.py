@@ -91,7 +91,7 @@ class EffectBroker:
                 raise ProtocolError("the definition process sent an invalid request")
 
     def release_unresolved(self) -> None:
-        """Release the claims on effects that have no result. The next reconcile to request one observes it first."""
+        """Release the claims on effects that have no result. Each is observed before it is applied again."""
         for claim in self._open.values():
             self._store.write(partial(effects.release, claim=claim, delay=0.0))
         self._open.clear()
@@ -205,7 +205,7 @@ def _retry_time(last: RunRecord) -> float:
 
 
 def _due_time(record: EffectRecord) -> float:
-    """Return when an effect is due. An indeterminate one is observed immediately, then with backoff of up to 60 s."""
+    """Return when an effect is due. An indeterminate effect is observed immediately, then with exponential backoff."""
     if record.state != "indeterminate":
         return record.available_at
     if record.attempts < 2 or record.started_at is None:

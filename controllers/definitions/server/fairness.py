@@ -24,8 +24,9 @@ MAX_LATE_KEYS = 1000
 class RunnerQuota:
     """Decides which ready keys may be claimed next.
 
-    No kind can occupy all runners. Reconciles that exceed LONG_SECONDS move to a set of up to `workers` extra runners,
-    and no longer count against other kinds. Late keys, which missed their last deadline, share half the workers.
+    No kind can occupy all runners. A reconcile that exceeds LONG_SECONDS moves to an overflow runner, so it no longer
+    delays other kinds. There are as many overflow runners as workers. Keys whose last reconcile missed its deadline
+    ("late" keys) may use at most half of the workers.
     """
 
     def __init__(self, workers: int, backoff: Backoff, clock: Callable[[], float]) -> None:
@@ -97,7 +98,7 @@ class RunnerQuota:
         return [claim.ref for claim in (*self._running.copy(), *waiting)]
 
     def _skip(self, active: list[Ref]) -> Skip:
-        """Return what to skip: the kinds that are at their quota, and the late keys if they are at theirs."""
+        """Return the kinds that have reached their quota, plus the late keys if their shared quota is used up."""
         counts, slow_kinds = _count_kinds(active), {ref.kind for ref in self.long_running()}
         kinds = {kind for kind, count in counts.items() if count >= self._max_per_kind}
         if sum(counts[kind] for kind in slow_kinds) >= self._workers:

@@ -24,7 +24,7 @@ from rmctl.store.store import Store
 class DefinitionHost:
     """Owns the components that run custom kinds, and starts and stops them together.
 
-    The caller of `start` must hold the data directory lock, because it kills runners left by a previous server.
+    The caller must hold the data directory lock, because `start` kills any runners left by a previous server.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class DefinitionHost:
         engine: str = "store",
         runs: int = WORKERS,
     ) -> None:
-        """New child runs use `engine`, with up to `runs` running concurrently. Existing runs stay on their engine."""
+        """`engine` is used for new child runs, and `runs` is the concurrency limit. Existing runs keep their engine."""
         self._store = store
         self._directories = directories
         self._running = False

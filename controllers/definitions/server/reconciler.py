@@ -92,8 +92,8 @@ class DefinitionSource(Protocol):
 class DefinitionReconciler:
     """Reconciles the resources of custom kinds.
 
-    Up to `workers` runners work concurrently, plus as many again for long reconciles (see `RunnerQuota`). A reconcile
-    holds a lease on its key and runs outside any transaction.
+    `workers` limits the number of concurrent reconciles, and the same number of extra runners is available for long
+    reconciles (see `RunnerQuota`). A reconcile holds a lease on its key and runs outside any transaction.
     """
 
     def __init__(
@@ -199,7 +199,10 @@ class DefinitionReconciler:
         )
 
     def _take_runner(self, ref: Ref) -> tuple[DefinitionFile, Any]:
-        """Acquire a runner for the current file, retrying if it changes. Raises Undefined or InvalidDefinition."""
+        """Acquire a runner for the definition file, retrying if the file changes while it is being loaded.
+
+        Raises Undefined or InvalidDefinition.
+        """
         source = self._definitions.find(ref)
         while True:
             try:

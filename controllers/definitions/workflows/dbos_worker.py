@@ -148,7 +148,7 @@ class Worker:
                 DBOS.delete_workflows(list(map(str, ids)))
 
     def _begin(self, run: Execution) -> None:
-        """Start or resume a run, first checking that its input matches the stored input, which DBOS does not do."""
+        """Start or resume a run. DBOS does not check that the input matches the stored input, so this method does."""
         stored = _find_first(run.ids)
         same_input = stored is not None and _fingerprint(stored.input) == run.fingerprint
         same_id = stored is not None and stored.workflow_id == run.id
@@ -285,7 +285,7 @@ class Execution:
             runner.stop(now=True) if now else runner.interrupt()
 
     def execute(self, recorded: Sequence[str], record: Record, pool: RunnerPool) -> Document:
-        """Execute the run. An outcome with `result` or `failed` is final, and any other can be resumed."""
+        """Execute the run. An outcome with `result` or `failed` is final. After any other, the run can be resumed."""
         self._replay(recorded, record)
         try:
             runner = pool.acquire(self._path, source(self._path).digest)

@@ -31,8 +31,8 @@ WORKERS = 2
 class RunScheduler:
     """Schedules runs on one workflow engine.
 
-    Due runs arrive through store notifications. At startup, it also picks up the runs left by a previous server. With
-    `new`, it also accepts runs that are not yet assigned to an engine.
+    Due runs arrive through store notifications. At startup, the scheduler also picks up the runs left by a previous
+    server. If `new` is true, it also accepts runs that are not yet assigned to an engine.
     """
 
     def __init__(

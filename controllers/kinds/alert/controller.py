@@ -35,7 +35,7 @@ POLL_SECONDS = 10.0
 MESSAGE_INTERVAL_SECONDS = 60.0
 """Minimum interval between two messages to the same destination."""
 MAX_UPDATES = 10
-"""Maximum existing incidents updated per message. Each update is a request, and all of them share one deadline."""
+"""The maximum number of existing incidents that one message updates. Each needs a request, all within one deadline."""
 MAX_LISTED = 20
 
 
@@ -136,7 +136,10 @@ def _with_causes(due: Sequence[Problem], problems: Sequence[Problem]) -> list[Pr
 def _next_message(
     alert: Alert, destination: Destination, delivery: Delivery, due: Sequence[Problem], number: int, now: float
 ) -> tuple[Delivery, Effect | None]:
-    """Build the next message, unless nothing changed or the last one is too recent. An edited alert always sends."""
+    """Build the next message, unless nothing has changed or the previous message was sent too recently.
+
+    Editing the alert always triggers a message.
+    """
     changed = delivery.generation != alert.generation
     if delivery.sent_at is not None and now < delivery.sent_at + MESSAGE_INTERVAL_SECONDS and not changed:
         return delivery, None

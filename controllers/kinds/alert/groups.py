@@ -12,13 +12,13 @@ OUTAGE = "Available"
 PRECEDENCE = {OUTAGE: 0, "Stalled": 1}
 """Ranks the conditions that best describe a group. Unlisted conditions rank last."""
 COLLATERAL_REASONS = ("Broken", "Stopping")
-"""Reasons of jobs that are down only because another job broke their bundle."""
+"""Ready reasons that mean a job is down only because another job broke its bundle."""
 
 
 def group_of(problem: Problem) -> str:
     """Return the problem's group key. A bundle or node service shares a key with its jobs.
 
-    Cron jobs and violations of a resilience policy are separate: they neither cause an outage nor result from one.
+    Cron jobs and resilience policy violations are grouped separately, since they neither cause nor result from outages.
     """
     if problem.condition == "ResilienceDegraded" and problem.reason != "BackupNotRunning":
         return f"{problem.uid}/resilience"
@@ -39,7 +39,7 @@ def representatives(problems: Iterable[Problem]) -> list[Problem]:
 
 
 def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]:
-    """The Ready problems of the jobs that may be causing an outage, by group."""
+    """Return the Ready problems of the jobs that may be causing an outage, keyed by group."""
     jobs = defaultdict(list)
     for problem in problems:
         if (problem.ref.kind, problem.condition) == ("job", "Ready") and problem.reason not in COLLATERAL_REASONS:
@@ -48,5 +48,5 @@ def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]
 
 
 def is_escalation(problem: Problem, jobs: Sequence[Problem], reported_uids: Collection[str]) -> bool:
-    """Return True for an outage that the group's reported problems do not explain. `jobs` are its failing jobs."""
+    """Return True for an outage that the reported problems do not explain. `jobs` are the group's failing jobs."""
     return problem.condition == OUTAGE and not (jobs and all(job.uid in reported_uids for job in jobs))

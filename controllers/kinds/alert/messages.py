@@ -24,9 +24,10 @@ def build_message(
     lasting: Sequence[Problem],
     ended: Sequence[ReportedProblem],
 ) -> Document:
-    """Build a message's subject, text and items. `lasting` problems were reported before; `ended` are resolved.
+    """Build a message's subject, text and items from the new, still open (`lasting`) and resolved (`ended`) problems.
 
-    The subject and text name one problem per group; the items are not grouped. With no problems, it is a test message.
+    The subject and text mention one problem per group, whereas the items are not grouped. If there are no problems, the
+    result is a test message.
     """
     new, repeated, resolved = representatives(fresh), representatives(lasting), _first_per_group(ended)
     subject = _subject(new, repeated, resolved)

@@ -18,7 +18,7 @@ MAX_REPORTED = 1000
 
 
 class AlertUpdates(NamedTuple):
-    """The content of one message. `lasting` problems were already reported and are due for a reminder."""
+    """The content of one message. `lasting` holds the already reported problems that are due for a reminder."""
 
     fresh: Sequence[Problem]
     lasting: Sequence[Problem]
@@ -60,7 +60,8 @@ def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
 def with_clearing(delivery: Delivery, problems: Sequence[Problem], watched: Sequence[Problem], now: float) -> Delivery:
     """Start the resolve delay for each reported problem that has cleared, and reset it for each that has recurred.
 
-    A problem stays open while its group has a watched problem. Outages do not, so that the next outage is reported.
+    A problem stays open as long as its group has a watched problem. Outages are the exception: they clear regardless,
+    so that the next outage is reported.
     """
     current = {key(problem): problem for problem in problems}
     active_groups = set(map(group_of, watched))
@@ -79,7 +80,8 @@ def fold_into_groups(
 ) -> tuple[Delivery, list[Problem]]:
     """Drop due problems that are part of a failure already reported to the destination.
 
-    If that failure is due to be resent, they join its incident instead, since the original problem may be gone.
+    If a message about that failure is due to be resent, the problems are added to its incident instead, since the
+    problem that was originally reported may have cleared.
     """
     reported = {key(record): record for record in delivery.reported}
     uids = {record.uid for record in delivery.reported}

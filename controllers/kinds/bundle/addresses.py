@@ -25,7 +25,7 @@ from rmctl.resources.substitution import NODE_ADDRESS
 SCHEDULED_PHASES = ("scheduled", "starting", "running", "stopping")
 """Phases in which a job is assigned to a node."""
 OWN_ADDRESS = f"${{{NODE_ADDRESS}}}"
-"""Placeholder for a job's own address. The node substitutes it, so a job's own move never forces another restart."""
+"""Placeholder for a job's own address. The node fills it in, so that moving the job does not cause a second restart."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Addressing:
     uses: tuple[str, ...] = ()
     """The keys of all references."""
     waiting: str = ""
-    """Describes a changed job that keeps its old spec, and the address it is waiting for."""
+    """Describes a job whose spec change is on hold, and the address that it is waiting for."""
 
 
 def with_addresses(
@@ -110,7 +110,11 @@ def _resolve_references(
 
 
 def _roles(own: JobKey, reference: JobReference, before: Sequence[Place]) -> Iterable[str]:
-    """Return the replicas to search: the job's own or, in another bundle, the last one used and then the primary."""
+    """Return the replicas to search, in order.
+
+    Within a bundle, only the job's own replica is searched. In another bundle, the replica used last is tried first,
+    then the primary, then the backup.
+    """
     if not reference.bundle:
         return (own.role,)
     used = [key.role for place in before[:1] if (key := job_key(place.job)) is not None]
@@ -130,7 +134,10 @@ def _first_endpoint(
 
 
 def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers) -> Sequence[Place]:
-    """Return the current or last endpoint of each job in the entry, or none while some await their first placement."""
+    """Return the current or last known endpoint of each job in the entry.
+
+    The result is empty while any of the jobs is waiting for its first placement attempt.
+    """
     for role in _roles(own, reference, before):
         members = _members(own, reference, role, neighbours)
         places = [_endpoint_of(own, job, before, neighbours) for job in members]
@@ -148,7 +155,10 @@ def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place]
 def _ready_endpoints(
     own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers
 ) -> Sequence[Place]:
-    """Return the entry's ready jobs, each with its running instance's port, which a deferred update may change."""
+    """Return the endpoints of the entry's ready jobs.
+
+    Ports are taken from the running instances, because they can differ from the spec while an update is deferred.
+    """
     for role in _roles(own, reference, before):
         ready = filter(is_listed_as_ready, _members(own, reference, role, neighbours))
         places = [place for job in ready if (place := _endpoint_of(own, job, before, neighbours, job.status.ports))]

@@ -66,7 +66,7 @@ def changes(
 
 
 def texts_of(children: Iterable[Apply | Delete], expected: Iterable[ExpectedJob]) -> Mapping[str, str]:
-    """Return the file contents of the jobs being written, by digest. Those of a held spec are already stored."""
+    """Return the file contents of the jobs being written, keyed by digest. A held job's files are already stored."""
     texts = {digest: text for expected_job in expected for digest, text in expected_job.texts.items()}
     files = (file for child in children if isinstance(child, Apply) for file in child.spec.get("files", {}).values())
     digests = dict.fromkeys(file["digest"] for file in files if "digest" in file)

@@ -104,7 +104,7 @@ def _uses_disturbed_job(expected_job: ExpectedJob, neighbours: Peers) -> bool:
 def _version(expected: Sequence[ExpectedJob]) -> Version:
     """Return the rollout version. Only each entry's first job per replica is hashed, so `count` does not affect it.
 
-    Probes are included even though they cause no restart, so that fixing a probe clears the halt that it caused.
+    Probes are included even though changing them causes no restart, so that fixing a bad probe clears a halted rollout.
     """
     versions: dict[str, list[object]] = {}
     for expected_job in expected:

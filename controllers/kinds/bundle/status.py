@@ -19,7 +19,7 @@ from rmctl.resources.names import JobKey
 STALLED_REASONS = {"RestartCeiling": "RestartCeiling", "InvalidSpec": "InvalidSpec", "Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition."""
 NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
-"""Reasons of jobs that need operator action, after which they resume automatically."""
+"""Reasons that mean a job needs operator action. The job resumes automatically once the problem is fixed."""
 REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused")
 """Job reasons that propagate to the bundle, most severe first."""
 BUNDLE_REASONS = {"NotReady": "Recovering", "Broken": "Recovering"}
@@ -230,7 +230,10 @@ def _next_exit_breaks(job: Job) -> bool:
 
 
 def _required_groups(jobs: Sequence[Job], entries: Collection[str]) -> Iterator[Sequence[Job]]:
-    """Yield the groups that each need one running job: each essential job alone, and each of `entries` as a whole."""
+    """Yield the groups of jobs in which at least one job must be running.
+
+    Each essential job is a group of one. The non-essential jobs of each entry in `entries` form one group.
+    """
     yield from ([job] for job in jobs if job.spec.requirements.essential)
     for entry in entries:
         members = [job for job in jobs if job.spec.entry == entry and not job.spec.requirements.essential]
@@ -262,7 +265,10 @@ def _zones_of(jobs: Sequence[Job]) -> Iterator[str]:
 
 
 def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[str, Domain]) -> Condition | None:
-    """Return None until the policy is violated or all jobs of an entry with a `count` share one node."""
+    """Return the ResilienceDegraded condition, or None if the bundle has never been degraded.
+
+    A bundle is degraded if its resilience policy is violated, or if all jobs of an entry with a `count` share one node.
+    """
     policy, services = bundle.spec.resilience_policy, _services(jobs)
     violations = [] if policy is None else list(_violations(policy, services, domains))
     shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in violations)
@@ -330,7 +336,10 @@ def _is_down(job: Job) -> bool:
 
 
 def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | None:
-    """Return when housekeeping deletes the bundle: `deleteAfterSeconds` after the last job ends, or None until then."""
+    """Return when housekeeping deletes the bundle, which is `deleteAfterSeconds` after its last job has ended.
+
+    Returns None if the field is not set, or if any job has not ended yet.
+    """
     delay = bundle.spec.delete_after_seconds
     if delay is None or not jobs or not all(map(_has_ended, jobs)):
         return None
@@ -341,7 +350,7 @@ def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | No
 
 
 def _has_ended(job: Job) -> bool:
-    """Return True if the job will not run again. A changed job may, and a cron job always does."""
+    """Return True if the job will not run again. This is never true of a cron job or a job with unobserved changes."""
     return (
         not job.spec.is_cron
         and job.status.phase in ("completed", "dropped")

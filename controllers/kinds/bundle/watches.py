@@ -29,7 +29,10 @@ def _is_first_start(before: Job, after: Job) -> bool:
 
 
 def _awaits_starts(bundle: Bundle) -> bool:
-    """Return False if the status depends on the jobs' nodes: with a resilience policy, a `count` or references."""
+    """Return True if the bundle's status is unaffected by a job's first start.
+
+    This is not the case if the status depends on the jobs' nodes, as with a resilience policy, a `count` or references.
+    """
     return (
         bundle.spec.resilience_policy is None
         and not (bundle.status.members or bundle.status.uses)

@@ -79,7 +79,7 @@ class _ReconcileContext:
 
     @property
     def terms(self) -> DrainContext:
-        urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # beyond that, only `Busy` is waived
+        urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # IMMEDIATE only waives `Busy`
         timeout_seconds = self.status.timeout_ms / 1000
         return DrainContext(
             self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late
@@ -195,7 +195,7 @@ class DrainState(NamedTuple):
     """The inputs to a drain's phase transitions."""
 
     occupied: bool = True
-    """The node still has jobs, or any allocation at all if its machine is to be terminated."""
+    """The node still has jobs. If its machine is to be terminated, reservations count as well."""
     moving: bool = False
     """A job is moving or stopping."""
     timed_out: bool = False

@@ -32,11 +32,11 @@ class Obstacle(NamedTuple):
     reason: ObstacleReason
     message: str
     is_clause: bool = False
-    """The message has its own subject, as in "it is the last ready job"."""
+    """True if the message is a full clause, such as "it is the last ready job", rather than a predicate."""
 
     @property
     def predicate(self) -> str:
-        """The message as it reads after the job's name."""
+        """The message, phrased to follow the job's name."""
         return f"is waiting: {self.message}" if self.is_clause else self.message
 
 
@@ -59,7 +59,7 @@ class DrainContext:
 
     @property
     def next_window(self) -> float | None:
-        """When the pool's next window opens; None if the drain need not wait for one."""
+        """The time at which the pool's next disruption window opens, or None if the drain does not have to wait."""
         return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
 
     def strategy_for(self, job: Job) -> Strategy | None:

@@ -21,7 +21,7 @@ from rmctl.resources.names import Ref
 
 BEING_DRAINED = "it is draining"
 MAX_SUGGESTIONS_PER_RECONCILE = 3
-"""Maximum number of jobs per reconcile to compute a suggested fix for, which is slow in a large pool."""
+"""The maximum number of suggested fixes computed per reconcile, since computing them is slow in a large pool."""
 
 
 @dataclass(frozen=True)

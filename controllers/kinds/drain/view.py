@@ -41,7 +41,7 @@ class DrainView:
 
 
 def keeps_machine(drain: Drain, node: Node | None) -> bool:
-    """Return True if the machine is left running once empty: it is self-registered, or the drain says to keep it."""
+    """Return True if the machine is left running after the drain: it is self-registered, or `whenEmpty` is `keep`."""
     return drain.spec.when_empty == "keep" or node is None or node.spec.provider == "agent"
 
 
@@ -74,7 +74,7 @@ def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetRead
     bundles = {(project, name): reader.by_name(Bundle, name, project) for project, name in names}
     members = {(project, name): reader.bundle_jobs(name, project) for project, name in names}
 
-    def see(ref: Ref) -> ObservedJob:
+    def observe_job(ref: Ref) -> ObservedJob:
         job = jobs.get(ref)
         if job is None:
             return ObservedJob(ref, on_node=ref in here)
@@ -91,7 +91,7 @@ def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetRead
             missing_secret=next((key for key in keys if not reader.has_secret(job.project, key.secret, key.key)), None),
         )
 
-    return _sort_jobs(map(see, {*here, *left}), bundles)
+    return _sort_jobs(map(observe_job, {*here, *left}), bundles)
 
 
 def _sort_jobs(
@@ -104,7 +104,7 @@ def _sort_jobs(
         if bundle is not None
     }
 
-    def place(observed: ObservedJob) -> tuple[str, str, int, int, str]:
+    def sort_key(observed: ObservedJob) -> tuple[str, str, int, int, str]:
         key = job_key(observed.ref.name)
         if key is None:
             return (observed.ref.project, observed.ref.name, 0, 0, "")
@@ -112,7 +112,7 @@ def _sort_jobs(
         index = names.index(key.job) if key.job in names else len(names)
         return (observed.ref.project, key.bundle, ROLES.index(key.role), index, key.job)
 
-    return tuple(sorted(jobs, key=place))
+    return tuple(sorted(jobs, key=sort_key))
 
 
 def read_placement_inputs(jobs: Iterable[Job], reader: FleetReader) -> PlacementInputs:

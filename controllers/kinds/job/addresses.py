@@ -1,4 +1,4 @@
-"""Peer addresses: a job starts once all of them are known, and restarts when one changes."""
+"""Delays a job's start until all its peer addresses are known, and restarts the job when an address changes."""
 
 from __future__ import annotations
 

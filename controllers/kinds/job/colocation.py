@@ -1,6 +1,6 @@
-"""Moves co-located jobs off a node together, in a migration or because the node lacks one job's program.
+"""Moves co-located jobs off a node together, either in a migration or because the node lacks one job's program.
 
-The job whose program is missing goes first, so that the others are interrupted only once it is running.
+The job whose program is missing moves first, and the others are interrupted only once it is running on the new node.
 
 In a move, each job prepares independently. The first disruptive step (stopping the old instance, or pausing its output)
 waits until all jobs are ready, after which every job must follow. Because a handover can fail, the other jobs stop
@@ -27,7 +27,7 @@ from rmctl.resources.values import changed
 
 @dataclass(frozen=True)
 class Departure:
-    """The nodes that the group must leave, mapped to the reason, and the other jobs' allocations on them."""
+    """The nodes that the group must leave, each with the reason, and the other jobs' allocations on those nodes."""
 
     nodes: Mapping[str, str] = field(default_factory=dict)
     claims: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ def jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
 
 
 def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
-    """Explain that a co-located job that is not moving holds this job on the node, or return an empty string."""
+    """Return a message if a co-located job that is not moving keeps this job on the node, or an empty string."""
     staying = [peer for peer in colocated_jobs(builder) if peer.node == node and not peer.is_moving]
     if not staying:
         return ""
@@ -110,7 +110,7 @@ def may_enter(builder: DecisionBuilder, move: Move, phase: MovePhase) -> bool:
 
 
 def enqueue_after_step(builder: DecisionBuilder) -> DecisionBuilder:
-    """Enqueue the co-located jobs after each step, since they wait for this job to be ready, leave or abort."""
+    """Enqueue the co-located jobs after each step, since they wait for this job to become ready, leave or abort."""
     before, move = builder.job.status.move, builder.status.move
     if before is None or move is None or (before.phase, before.ready) == (move.phase, move.ready):
         return builder

@@ -114,8 +114,8 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     leaving.leave_drained_node,
     colocation.follow,
 )
-"""Steps that may replace or reload the desired instance. Each checks `permits` first. Updates come first, because
-the new instance also picks up the smaller changes."""
+"""Steps that may replace or reload the desired instance. Each checks `permits` first. Updates run first, because the
+instance that an update starts also picks up any address or file changes."""
 CONVERGE: tuple[Step, ...] = (
     leaving.leave_ended_reservation,
     cron.close_failed_run,

@@ -39,9 +39,10 @@ EVENTS = {"succeeded": "RunSucceeded", "failed": "RunFailed", "missed": "RunSkip
 
 
 def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) -> float | None:
-    """Return the scheduled time of the run that is due: the latest one after `since` that is not in the future.
+    """Return the scheduled time of the run that is due, which is the most recent scheduled time after `since`.
 
-    If there is none, the next run becomes due `lead` seconds early, so that an instance can be launched in time.
+    If there is none, the next run becomes due early, so that an instance can be launched in time. `lead` is the lead
+    time in seconds.
     """
     latest = latest_time(schedule.cron, schedule.time_zone, since, now)
     if latest is not None or not lead:
@@ -95,7 +96,10 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _without_schedule(builder: DecisionBuilder, *, is_running: bool) -> DecisionBuilder:
-    """Handle a non-cron job. A job whose schedule was removed starts now; a backup that gained one is stopped."""
+    """Handle a job that is not a cron job.
+
+    If its schedule was removed, the job starts immediately. If it is a backup whose entry now has a schedule, it stops.
+    """
     had_schedule = builder.status.schedule is not None
     if had_schedule:
         builder = builder.with_status(schedule=None)
@@ -284,7 +288,7 @@ def start_time(spec: JobSpec, status: JobStatus) -> float | None:
 
 
 def last_handled(spec: JobSpec, clock: Clock) -> float:
-    """Return the time after which runs are due, so that none starts before `startDateTime` or runs twice."""
+    """Return the time after which runs can be due. This prevents duplicate runs and runs before `startDateTime`."""
     return clock.since if spec.start_date_time is None else max(clock.since, spec.start_date_time - 1)
 
 
@@ -345,7 +349,10 @@ def _with_start(clock: Clock, status: JobStatus) -> tuple[Clock, tuple[Event, ..
 
 
 def _ready_during_run(ready: Condition, status: JobStatus, clock: Clock) -> Condition:
-    """Adjust Ready for a run. A starting or running run is healthy, unless no run has succeeded since a failure."""
+    """Adjust the Ready condition during a run.
+
+    A run that is starting or running counts as healthy, unless an earlier run failed and none has succeeded since.
+    """
     run, problem, in_backoff = clock.run, clock.problem, status.phase == "backoff"
     if run is None or not (in_backoff or ready.reason in HEALTHY_REASONS):
         return ready
@@ -360,7 +367,10 @@ def _ready_during_run(ready: Condition, status: JobStatus, clock: Clock) -> Cond
 
 
 def _overdue(clock: Clock) -> Condition | None:
-    """True while runs are not starting or not finishing. Unlike Ready, it does not change as each new run begins."""
+    """Return the RunOverdue condition if runs are failing to start or to finish.
+
+    Unlike Ready, this condition does not change each time a new run begins.
+    """
     run = clock.run
     if run is not None and run.skipped:
         message = f"run scheduled for {rfc3339(run.time)} has not finished; {counted(run.skipped, 'later run')} skipped"

@@ -91,7 +91,7 @@ class DecisionBuilder(Builder[JobStatus]):
         return any(isinstance(change, AddNode) for change in self.changes)
 
     def deferring(self, cause: DisruptionCause, reason: DeferralReason, message: str) -> DecisionBuilder:
-        """Keep the current instance as it is for now."""
+        """Record that a disruption is deferred, leaving the current instance unchanged."""
         return self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
 
     def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
@@ -118,7 +118,10 @@ class DecisionBuilder(Builder[JobStatus]):
         finalizers: tuple[str, ...] | None = None,
         cite: Event | None = None,
     ) -> DecisionBuilder:
-        """Set the conditions. `unschedulable` and `stalled` are (reason, message); `next_pass` is a Unix time."""
+        """Set the conditions.
+
+        `unschedulable` and `stalled` are (reason, message) pairs. `next_reconcile` is a Unix time.
+        """
         restarted_at = recent_restarts(self.status, self.now)
         limit = restart_limit(self.job.spec, self.view.pool)
         restarts = self.status.restarts.model_copy(
@@ -138,7 +141,10 @@ class DecisionBuilder(Builder[JobStatus]):
         return reported.requeue_at(next_reconcile, count_drops_at)
 
     def decision(self) -> Decision:
-        """Build the decision. Requeue after a cancellation: settling an unattempted effect does not enqueue the job."""
+        """Build the decision.
+
+        A cancellation forces a requeue, because settling an effect that was never attempted does not enqueue the job.
+        """
         decision = super().decision()
         return changed(decision, requeue_after=0.0) if self.cancel else decision
 
@@ -156,7 +162,7 @@ def _unschedulable(placed_on: str | None, refusal: tuple[str, str] | None) -> Co
 
 
 def _crash_looping(status: JobStatus, ready: Condition) -> Condition | None:
-    """Return the CrashLooping condition, set from the second consecutive failure. It is False while Ready is True."""
+    """Return the CrashLooping condition after two or more consecutive failures. It is False while the job is ready."""
     if status.consecutive_failures < 2:
         return None
     last = status.last_exit

@@ -1,7 +1,8 @@
 """Delays stopping an instance until the jobs that have it in a ready list have stopped using its address.
 
-The instance is no longer the job's current one, so the bundles have already removed it from their lists. Each job that
-reloads such a list enqueues this job once it is signalled (see `ready_lists`). The wait is stored in the job's status.
+By this point the instance is no longer the job's current one, so the bundles have already removed it from their lists.
+Each job that uses such a list enqueues this job after receiving its reload signal (see `ready_lists`). The wait is
+recorded in this job's status.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 RELOAD_SECONDS = 1.0
-"""Grace period between a program's reload signal and the stop of an instance that it was using."""
+"""The delay between signalling a job to reload and stopping an instance that the job was using."""
 SIGNAL_TIMEOUT_SECONDS = 10.0
 
 
@@ -59,7 +60,7 @@ def _wait(
 ) -> tuple[DecisionBuilder, PendingStop | None]:
     """Return the pending stop, or None once the instance may be stopped.
 
-    A list that already lacks the address may have only just dropped it, so its job is also given time to reload.
+    If a list no longer contains the address, the removal may be very recent, so its job is still given time to reload.
     """
     lists, now = list(_lists_with_alternative(builder)), builder.now
     if not lists:
@@ -84,7 +85,10 @@ def _wait(
 
 
 def _lists_with_alternative(builder: DecisionBuilder) -> Iterator[tuple[Job, tuple[Place, ...]]]:
-    """Yield other jobs' ready lists of this entry that have another ready instance. Otherwise waiting is pointless."""
+    """Yield the other jobs' ready lists that refer to this job's entry and can fall back to another ready instance.
+
+    There is no point in waiting for a list that has no other instance to use.
+    """
     job, spec = builder.job, builder.job.spec
     ready_roles = {other.spec.role for other in _same_entry(builder) if is_listed_as_ready(other)}
     if not job.deleting and permits.is_ready(builder):
@@ -116,7 +120,10 @@ def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> 
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
-    """Report what a stop is waiting for. If this job stops serving, enqueue siblings, whose wait may be moot."""
+    """Report what a pending stop is waiting for.
+
+    If this job has stopped serving, enqueue the siblings with pending stops, since they may no longer need to wait.
+    """
     job, status = builder.job, builder.status
     waiting = tuple(other.ref for other in _same_entry(builder) if other.status.pending_stops)
     if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):

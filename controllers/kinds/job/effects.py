@@ -67,7 +67,7 @@ def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:
 
 
 def stop(job: Job, instance: instances.InstanceId, node: str, *, previous_stops: int = 0, kill: bool = False) -> Effect:
-    """Build a StopJob effect. `again` counts this instance's earlier stops. `kill` skips the grace period."""
+    """Build a StopJob effect. `previous_stops` counts the instance's earlier stops. `kill` skips the grace period."""
     key = f"{instance.stop_key}/{previous_stops + 1}" if previous_stops else instance.stop_key
     request = _instance_fields(job, str(instance)) | ({"graceSeconds": 0} if kill else {})
     return Effect(STOP, key, PROVIDER, request, target=node)

@@ -44,9 +44,10 @@ def evict(builder: DecisionBuilder, node: str) -> DecisionBuilder:
 
 
 def find_breaking_job(builder: DecisionBuilder) -> Job | None:
-    """Return an essential sibling that has failed permanently, or will in its next reconcile. None for cron jobs.
+    """Return an essential sibling that has failed permanently or is about to. Always returns None for a cron job.
 
-    The bundle sets `placingStopped` only afterwards, and the result must not depend on reconcile order.
+    The bundle sets `placingStopped` only after the sibling has failed, so relying on that field would make the result
+    depend on the order of reconciles.
     """
     if builder.job.spec.schedule is not None:
         return None

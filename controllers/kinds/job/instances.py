@@ -12,7 +12,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
 REPORT_TIMEOUT_SECONDS = 60.0
-"""An agent reports an instance right after starting it. After this long without a report, it counts as missing."""
+"""How long to wait for an agent to report an instance that it has started, before treating the instance as missing."""
 RECHECK_SECONDS = 5.0
 
 
@@ -144,7 +144,7 @@ def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:
-    """Return True if the instance does not exist. Only a connected agent's failure to report it proves that."""
+    """Return True if the instance is known not to exist, because its agent is connected but has not reported it."""
     node = view.node(start.target)
     if start.state != "applied" or node.silent or not node.connected:
         return False
@@ -155,7 +155,10 @@ def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float)
 
 
 def next_start_check(start: EffectRecord, now: float) -> float | None:
-    """Return when to recheck a start with no reported instance: once the report is overdue, then every few seconds."""
+    """Return when to recheck a start whose instance has not been reported.
+
+    The first check is when the report becomes overdue, and later checks are RECHECK_SECONDS apart.
+    """
     return None if start.state != "applied" else max(_report_due(start), now + RECHECK_SECONDS)
 
 

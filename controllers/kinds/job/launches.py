@@ -1,4 +1,4 @@
-"""Tracks the cloud instances launched for a job: their devices, and which count against `machinesPerJobPerHour`.
+"""Tracks the cloud instances launched for a job, including their devices and the `machinesPerJobPerHour` limit.
 
 A job is scheduled on the devices that the instance type declares, and started on those that the instance reports.
 """
@@ -33,7 +33,7 @@ def charge(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
-    """Launch the assignment's instance, if it needs one. An instance that the job returns to is not counted."""
+    """Record the assignment's launch, if it needs one. An instance that the job returns to no longer counts."""
     assert assignment.placed is not None
     node, previous = assignment.placed.node, builder.status.launches
     if assignment.machine is not None:
@@ -81,7 +81,7 @@ def _with_launches(builder: DecisionBuilder, launches: list[Launch]) -> Decision
 
 
 def wait_for_devices(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
-    """Wait for the machine to report its devices, which enqueues the job."""
+    """Wait for the machine to report its devices. The job is enqueued when the report arrives."""
     machine = builder.view.node(node).machine or "its machine"
     ready = condition("Ready", False, "Provisioning", f"is waiting for {node}: {machine} is starting")
     return builder.report(ready, placed_on=node, cite=cite)
@@ -96,7 +96,7 @@ def has_reported_devices(builder: DecisionBuilder, claim: Allocation) -> bool:
 
 
 def claim_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
-    """Reschedule the job once the machine reports its devices: on the same node, unless it has too few."""
+    """Reschedule the job once its machine reports its devices. It keeps its node if the devices suffice."""
     claim = builder.wanted_claim
     if claim is None or not isinstance(builder.wanted_state, NotStarted) or not has_reported_devices(builder, claim):
         return builder

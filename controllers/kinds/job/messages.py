@@ -32,7 +32,7 @@ NEW_INSTANCE_REMEDY = (
 
 
 def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
-    """Return the job's state and its cause while it waits to start again after an exit or a rejected start."""
+    """Return the state and cause messages for a job that is waiting to restart after an exit or a rejected start."""
     start = f"next start at {utc_time(status.next_start_at or 0)}"
     if status.excluded_cause == "refused":
         return "is being rescheduled", f"{status.excluded_node} {status.excluded_reason}, {start}"

@@ -51,13 +51,13 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
         source_node=claim.node,
         fingerprint=run_fingerprint(builder.job.spec),
     )
-    peers = format_peers(builder.job.spec.peers) | status.peers  # a later change of a new reference must be noticed
+    peers = format_peers(builder.job.spec.peers) | status.peers  # so that changes to new references are detected
     preparing = _claim_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
     return None if isinstance(preparing, str) else preparing
 
 
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
-    """Reject other migrations, since a job makes one move at a time. They read the rejection from its status."""
+    """Reject other migrations, since a job makes one move at a time. The rejections are stored in the job's status."""
     move = move_steps.current_move(builder)
     others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.is_finished)
     added = tuple(name for name in others if name not in move.refused)
@@ -153,7 +153,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
 
 
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
-    """Return the allocations to ignore when planning: the group's on the source node and on any failed target."""
+    """Return the allocations to ignore when planning: those held by the group on the source or on a failed target."""
     job, view = builder.job, builder.view
     owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in colocation.colocated_jobs(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
@@ -188,7 +188,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
 
 
 def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
-    """Restart a move that has not had its turn if its target is unusable. A new target is found in this reconcile.
+    """Restart the move if it is still preparing and its target is unusable. The same reconcile finds a new target.
 
     This is also how a move swaps a new instance's planned devices for the real ones.
     """
@@ -242,7 +242,10 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
 
 
 def request_of(builder: DecisionBuilder) -> Request:
-    """Build the move's disruption request. A job follows a departed co-located job, whose permit covered the group."""
+    """Build the move's disruption request.
+
+    If a co-located job has already left, this job follows without waiting, since that job's permit covered the group.
+    """
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy == "overlap")

@@ -40,7 +40,7 @@ from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
 
 RETRY_SECONDS = 5.0
-"""How often a move that has not had its turn looks for a target, or rechecks its current one."""
+"""How often a move that is waiting for its turn looks for a target, or rechecks its current target."""
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
@@ -320,7 +320,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     )
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
-        # Otherwise it would reach a target whose node returns after the source has resumed its output.
+        # Cancel the takeover, or it could reach the target after its node reconnects and the source has resumed.
         builder = builder.adding(cancel=(take_over.key,))
     return builder.adding(
         effects=tuple(effect for effect in _effects(builder, move, commands) if effect.key not in records)

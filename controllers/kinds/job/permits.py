@@ -35,7 +35,7 @@ def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilde
 
 
 def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
-    """Evaluate a request. It inherits the urgency of any drain of the node, since a restart also moves the job."""
+    """Evaluate a request. If the node is draining, the drain's urgency applies, since any restart moves the job."""
     drain = builder.view.drains.get(builder.status.node or "")
     if drain is not None:
         request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
@@ -44,10 +44,10 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
 
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
     drain = builder.view.drains.get(builder.status.node or "")
-    hurries_at = None if drain is None else disruption.drain_escalates_at(drain)
+    escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
     waiting = builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause))
     waiting = waiting.requeue_at(builder.now + RECHECK_SECONDS)
-    return waiting.requeue_at(hurries_at) if hurries_at is not None and hurries_at > builder.now else waiting
+    return waiting.requeue_at(escalates_at) if escalates_at is not None and escalates_at > builder.now else waiting
 
 
 def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed) -> DecisionBuilder:
@@ -118,7 +118,7 @@ def _availability(job: Job) -> tuple[object, ...]:
 
 
 def _queue_heads(waiting: list[Job]) -> tuple[Ref, ...]:
-    """Return the first job in each group of equivalent waiters. Each enqueues the next when it stops waiting."""
+    """Return the first job in each group of equivalent waiters. When it stops waiting, it enqueues the next job."""
     heads: dict[tuple[object, ...], Ref] = {}
     for job in waiting:
         deferred, spec = job.status.deferred, job.spec

@@ -58,7 +58,7 @@ RETRY_SECONDS = 30.0
 LARGE_BACKLOG = 1000
 """Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
 AFTER_RESERVATION_SECONDS = 1.0
-"""Head start that jobs waiting for a reservation's capacity get over the job that is leaving it."""
+"""How long a job that has left a reservation waits, so that jobs already waiting for the capacity are placed first."""
 TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Filters that a node may pass later without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
@@ -79,7 +79,7 @@ class _Failure(NamedTuple):
     reason: str
     problem: str
     stuck: bool = False
-    """Neither waiting nor other jobs finishing will help."""
+    """True if the failure will not resolve over time, or when other jobs finish."""
     rejection: str = ""
     """Why the node that the job is pinned to rejects it."""
     needs_node: bool = False
@@ -89,9 +89,9 @@ class _Failure(NamedTuple):
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
     """Reconcile a job without an instance: leave it idle, wait for an older instance or another job, or schedule it."""
     builder = with_last_exit(builder)
-    resting = decide_if_idle(builder)
-    if resting is not None:
-        return resting
+    idle = decide_if_idle(builder)
+    if idle is not None:
+        return idle
     breaking = find_breaking_job(builder)
     if breaking is not None:
         return _wait_for_bundle(builder, breaking)
@@ -118,8 +118,8 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
     """Return True if the instance on a lost node may still be running and worth keeping.
 
-    That excludes `onDisconnect: stop`, which has stopped it by now, nodes that an operator has given up on, and
-    machines that are being terminated.
+    This is not the case with `onDisconnect: stop`, where the instance has stopped by now, or if an operator has
+    abandoned the node, or if its machine is being terminated.
     """
     node = builder.view.node(claim.node)
     return builder.job.spec.on_disconnect == "replace" and not node.given_up and node.terminating_since is None
@@ -176,14 +176,15 @@ def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
-    """Return True on a backup's first placement attempt if it must avoid a primary that has not had one yet."""
+    """Return True if this backup must delay its first placement attempt until the primaries it avoids have had one."""
     return not builder.status.plans and any(primary.untried for primary in _primaries_to_avoid(builder))
 
 
 def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
-    """Return the pending primaries that a backup yields to once, since the capacity it found may be new to them.
+    """Return the pending primaries that should retry placement before this backup takes the capacity that it found.
 
-    A primary does not avoid its backup, and would otherwise be scheduled next to it.
+    A backup yields only once. If it went first, the primary could be scheduled next to it, because placement keeps a
+    backup away from its primary but not the reverse.
     """
     primaries = _primaries_to_avoid(builder)
     ready = conditions.find(builder.status.conditions, "Ready") if primaries else None
@@ -252,7 +253,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 
 
 def _preferred_node(builder: DecisionBuilder) -> str | None:
-    """Return the node that was launched for the job and has just reported its GPUs, or that has pulled its image."""
+    """Return a node that was launched for the job and has just reported its GPUs, or else one with the job's image."""
     booted = (claim.node for claim in builder.ended_claims if launches.has_reported_devices(builder, claim))
     return next(booted, builder.status.next_node)
 
@@ -273,7 +274,7 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
-    """Start with empty volumes if an operator has given up on the node that held the data."""
+    """Start with empty volumes if an operator has abandoned the node that held the data."""
     node = builder.status.data_node
     if node is None or not builder.view.node(node).given_up:
         return builder
@@ -312,7 +313,7 @@ def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolic
 
 
 def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Return True if an instance would be launched but for the pool's spending limit."""
+    """Return True if the pool's spending limit is the only thing that prevents a launch."""
     budgets = policy.budgets if policy.provisioning else ()
     return bool(budgets) and not isinstance(
         place(request, fleet, policy.with_budget(budgets[-1])).answer, Unschedulable
@@ -320,7 +321,7 @@ def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) ->
 
 
 def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Return True if the job fits only on nodes that lack its program, which waiting will not change."""
+    """Return True if the job fits only on nodes that lack its program, so that waiting will not help."""
     refused = {refusal.node for refusal in known_refusals(builder.status, builder.now)}
     if not refused or builder.view.unheard:
         return False
@@ -422,7 +423,11 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
 
 
 def _next_plan_at(builder: DecisionBuilder) -> float:
-    """Return when to retry. Nothing enqueues a job when a skipped tier reopens; a large backlog retries anyway."""
+    """Return when to retry placement.
+
+    No event enqueues the job when a skipped tier becomes available again, so the retry is scheduled for that time. A
+    large backlog already retries often enough.
+    """
     view = builder.view
     times = [builder.now + retry_seconds(view.waiting_jobs)]
     if view.waiting_jobs <= LARGE_BACKLOG:
@@ -437,7 +442,7 @@ def retry_seconds(waiting_jobs: int) -> float:
 def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:
     """Return the jobs waiting for this job: the rest of its co-located group and, for a primary, the backups.
 
-    `only_untried` excludes jobs that already had a placement attempt, since a failure changes nothing for them.
+    `only_untried` excludes jobs that have already had a placement attempt, since this job's failure cannot help them.
     """
     spec = builder.job.spec
     refs = []

@@ -34,7 +34,7 @@ def placement_request(
 ) -> Request:
     """Build the placement request. `fleet` excludes the allocations that this job would release.
 
-    `lost_races` maps the nodes whose capacity another job took during this reconcile to the reason.
+    `lost_races` holds the nodes whose capacity was taken by another job during this reconcile, each with the reason.
     """
     avoided = (
         {} if status.excluded_node is None else {status.excluded_node: status.excluded_reason or messages.RECOVERING}
@@ -58,8 +58,8 @@ def placement_request(
 def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal], now: float | None) -> frozenset[str]:
     """Return the excluded nodes that may still be used if no other node fits.
 
-    The node on which the job failed takes priority. So does an instance that was launched for the job and rejected it
-    for a transient reason, since another instance would be no different.
+    The node on which the job failed is the preferred fallback. An instance that was launched for the job and rejected
+    it for a transient reason also qualifies, since a new instance would be no different.
     """
     avoided = frozenset(() if status.excluded_node is None else (status.excluded_node,))
     refused = {refusal.node for refusal in refusals}

@@ -1,7 +1,7 @@
 """Keeps a running instance's ready lists up to date, and records which addresses the instance may be using.
 
 A list write resends the instance's existing files with different addresses. It therefore needs no permit, leaves the
-job Ready, and is sent even while an update or reload is deferred. See `delisting` for the listed job's side.
+job Ready, and is sent even while an update or reload is deferred. See `delisting` for how a listed job waits to stop.
 """
 
 from __future__ import annotations

@@ -85,7 +85,10 @@ class Recovery:
 
 
 def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
-    """Complete the job, schedule its next attempt, or mark it as failed. The cause overrides the exit code."""
+    """Complete the job, schedule its next attempt, or mark it as failed.
+
+    The exit cause takes precedence over the exit code: code 0 counts as success only if the process exited unprompted.
+    """
     last, rule = end.exit, RULES[end.exit.cause]
     if (last.cause, last.code) == ("exited", 0) and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
         completed = updated(_without_streaks(status), last_exit=last, phase="completed", next_start_at=None)
@@ -201,7 +204,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
         return _mark_failed(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
     spacing = _backoff_seconds(status.consecutive_failures)
     due = now + spacing
-    if not rule.backoff and not status.consecutive_failures:  # wait only if it was restarted shortly before
+    if not rule.backoff and not status.consecutive_failures:  # delay only after a recent restart
         due = max([now, *(at + spacing for at in restarts)])
     return Recovery(updated(status, phase="backoff", owes_restart=True, next_start_at=due))
 
@@ -234,7 +237,7 @@ def _mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
 def restart_limit(spec: JobSpec, pool: Pool | None) -> int | None:
     """Return the restarts allowed per hour, from the job, its failure policy, the pool or the default, in that order.
 
-    None means that the job is never restarted or, for a node service, that it always is.
+    None means that no limit applies: the job is either never restarted, or is a node service and always restarted.
     """
     requirements = spec.requirements
     if requirements.on_runtime_failure == "drop" or spec.node_service:
@@ -253,9 +256,10 @@ def recent_restarts(status: JobStatus, now: float) -> tuple[float, ...]:
 
 
 def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float) -> JobStatus:
-    """Adjust timestamps after a system clock change. Earlier restarts are dated to the change, so none expires early.
+    """Adjust the status timestamps after a system clock change.
 
-    A start that the old clock put far in the future is capped at the maximum backoff.
+    Earlier restarts are given the time of the change, so that none leaves the one-hour window early. A start time that
+    is now far in the future is capped at the maximum backoff.
     """
     if clock_set_at is None:
         return status

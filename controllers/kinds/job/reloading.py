@@ -62,7 +62,7 @@ def _writes_current_files(write: EffectRecord, job: Job, files: Document) -> boo
 
 
 def _track_write(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
-    """Report the progress of the write, and hold the permit until the job has survived its signal."""
+    """Report the write's progress, and hold the permit until the job has proved stable after the reload signal."""
     if write.state == "rejected":
         return builder.deferring("reload", "FilesRefused", messages.files_refused(builder.job, write.error))
     if write.state != "applied":

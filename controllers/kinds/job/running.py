@@ -21,7 +21,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
 UNKNOWN_OUTCOME_TIMEOUT_SECONDS = 60.0
-"""Time after which a start with an unknown outcome on a responsive node needs operator action."""
+"""How long a start's outcome may remain unknown on a responsive node before operator action is required."""
 
 
 def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:

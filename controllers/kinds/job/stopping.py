@@ -35,7 +35,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 DISCONNECTED_CHECK_SECONDS = 30.0
-"""Polling interval for an instance without an allocation on a disconnected node, which does not enqueue the job."""
+"""Polling interval for an unallocated instance on a disconnected node. No event enqueues the job in that case."""
 EVICTION_CHECK_SECONDS = 1.0
 """How often an evicted job checks whether its node has disconnected or its grace period has expired."""
 UNFENCED = "it was started before onDisconnect was set to stop, so its node will not stop it"
@@ -75,7 +75,10 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
 
 
 def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> Iterator[Effect]:
-    """Send one stop per instance. Retry after a delay if it was rejected, and resend without grace to `kill`."""
+    """Yield the instance's stop command, unless it has already been sent.
+
+    A rejected stop is retried after a delay. If `kill` is true, the stop is sent again without a grace period.
+    """
     key = instances.parse_id(instance)
     sent = [r for r in builder.view.effects.values() if r.key == key.stop_key or r.key.startswith(f"{key.stop_key}/")]
     refused = [record for record in sent if record.state == "rejected"]

@@ -63,12 +63,15 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _request(builder: DecisionBuilder) -> Request:
-    """Build the disruption request. A restart newer than the owner's comes from `rmctl restart JOB` or `stop --now`."""
+    """Build the disruption request.
+
+    If the job's restart time is later than its owner's, the request came from `rmctl restart JOB` or `stop --now`.
+    """
     spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
     restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
     if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
         return Request("restart", Urgency.IMMEDIATE) if spec.active else Request("stop", Urgency.OVERRIDE)
-    urgency = Urgency.NORMAL if spec.schedule is None else Urgency.IMMEDIATE  # a service that becomes a cron job ends
+    urgency = Urgency.NORMAL if spec.schedule is None else Urgency.IMMEDIATE  # stop a service that gains a schedule
     return Request("restart" if restarted else "update", urgency)
 
 
@@ -83,9 +86,10 @@ def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
 
 
 def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
-    """Update by moving, with `migrationStrategy: overlap` or if the old instance must keep running while a node boots.
+    """Update the job by moving it, so that the old instance keeps running until the new one is ready or prepared.
 
-    Return None if the old instance should stop before the new one is scheduled.
+    This applies with `migrationStrategy: overlap`, or if the new instance has to wait for a node to boot. Return None
+    if the old instance should stop before the new one is scheduled.
     """
     spec, move = builder.job.spec, builder.status.move
     strategy: Strategy = "overlap" if spec.migration_strategy == "overlap" else "stopThenStart"
@@ -171,7 +175,10 @@ def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:
 
 
 def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal]) -> tuple[str | None, str]:
-    """Return a node for the new instance, preferably the current one, or why none fits. A launch returns neither."""
+    """Return a node for the new instance, preferably the current node, and an error message if no node fits.
+
+    If a cloud instance has to be launched first, there is neither a node nor an error.
+    """
     job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
     assert view.pool is not None
     assert claim is not None
@@ -213,7 +220,10 @@ def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
 
 
 def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
-    """Return the allocations of co-located jobs that a drain moves after this job stops, to avoid a deadlock."""
+    """Return the allocations of co-located jobs that a drain will move once this job has stopped.
+
+    Placement ignores these allocations, since the jobs would otherwise wait for each other forever.
+    """
     colocated = co_located(builder.job, builder.view.sibling_jobs) if is_draining_node(builder, node) else []
     verdict = permits.check(builder, Request("move")) if colocated else None
     if isinstance(verdict, Wait) and verdict.reason != "Busy":
@@ -253,7 +263,7 @@ def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
-    """Mark a job with a deferred change as not Ready, even if its old instance is."""
+    """Mark a job with a deferred change as not Ready, even if its old instance is still ready."""
     if builder.status.deferred is None and builder.outdated and not builder.job.deleting:
         builder = builder.deferring("update", "Moving", "it will restart after its move")
     status, deferred = builder.status, builder.status.deferred

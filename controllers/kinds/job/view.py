@@ -44,14 +44,14 @@ NEW_INSTANCE_SECONDS = 3600.0
 class NodeState:
     """A node that has or had an instance of the job.
 
-    Once a heartbeat arrives, the node is neither silent nor lost, even if its status still says so.
+    Once a heartbeat arrives, `silent` and `lost` are false, even if the node's status has not been updated yet.
     """
 
     name: str
     silent: bool = False
     lost: bool = False
     given_up: bool = False
-    """An operator has given up on the node, or it is not registered."""
+    """An operator has abandoned the node, or it is not registered."""
     connected: bool = True
     """The stream to its agent is open and carries heartbeats."""
     silent_since: float | None = None
@@ -106,7 +106,7 @@ class JobView:
     sibling_jobs: Sequence[Job] = ()
     """The owner's other jobs, for `may_disrupt`. For a node service, they are read only when a permit is needed."""
     address_users: Sequence[Job] = ()
-    """The jobs that may have its address in a ready list: its siblings, and those that refer to its bundle."""
+    """The jobs whose ready lists may contain this job's address: its siblings, and jobs that refer to its bundle."""
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
@@ -117,9 +117,9 @@ class JobView:
     fleet: FleetView = field(default_factory=FleetView)
     scheduling: Scheduling = DEFAULT_SCHEDULING
     unheard: frozenset[str] = frozenset()
-    """Nodes that may be down: their agents have not connected since the server started, unlike others of the pool."""
+    """Nodes that may be down, because they have not connected since server startup while others in the pool have."""
     agents_expected: bool = False
-    """The server has just started, and no agent of the pool has connected yet."""
+    """The server has just started, and none of the pool's agents has connected yet."""
     migrations: Sequence[Migration] = ()
     """The job's migrations, oldest first."""
     slots: Sequence[MoveSlot] = ()
@@ -132,7 +132,7 @@ class JobView:
     urgent: frozenset[str] = frozenset()
     """The interrupted nodes that are certain to be reclaimed. Their jobs do not wait for other moves."""
     abandoned: frozenset[str] = frozenset()
-    """The job's migrations whose drains have ended. Those that have not begun are aborted."""
+    """The job's migrations whose drains have ended. Any such migration that has not started is aborted."""
     evicting: Mapping[str, float] = field(default_factory=dict)
     """Nodes whose forced drain has timed out or whose machine is being terminated, mapped to the Unix time at which
     that began. Jobs that remain on them are evicted."""
@@ -143,14 +143,17 @@ class JobView:
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
-    """The bundle's essential jobs on the node where this job's instance ended, each with its own view.
-    Their instances may also have ended without having been reconciled yet."""
+    """The bundle's essential jobs on the node where this job's instance ended, each with its view.
+    Their instances may have ended too, even if those jobs have not been reconciled yet."""
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
 
     def image_of_new_instance(self, name: str, now: float) -> str:
-        """Return a new cloud instance's machine image, or "". An older one may have drifted or filled its disk."""
+        """Return the machine image of a recently launched cloud instance, or "" for any other node.
+
+        Older instances are excluded because they may have drifted from their image or filled their disk.
+        """
         node = self.node(name)
         return machine_image(node.instance) if node.instance and now - node.created_at < NEW_INSTANCE_SECONDS else ""
 
@@ -273,7 +276,10 @@ def _siblings(job: Job, reader: FleetReader) -> list[Job]:
 
 
 def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> list[Job]:
-    """Return jobs in other bundles that may list this job. Both lookups are cached; all jobs share the first."""
+    """Return the jobs in other bundles whose ready lists may contain this job.
+
+    Both lookups are cached, and the result of the first is shared by all jobs.
+    """
     listable = not job.spec.node_service and any(row.state == "ready" and row.ports for row in view.instances)
     if not listable or not reader.by_label(Job, USES_OTHERS, "true"):
         return []

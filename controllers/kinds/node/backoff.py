@@ -1,7 +1,7 @@
 """Decides which instance types, zones and tiers to avoid after a failed launch, and for how long.
 
-Each failure blocks only the scope that it implicates. Once a tier's failures have used up a fraction of its provision
-timeout, the whole tier is skipped briefly, so that jobs reach later tiers no matter how many types and zones it has.
+A failure blocks only the options that it affects. Once a tier's failures have used up a fraction of its provision
+timeout, the whole tier is skipped briefly, so that jobs reach later tiers however many types and zones the tier has.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from rmctl.resources.values import changed
 TIER_BUDGET_FRACTION = 0.2
 """Fraction of the provision timeout that a tier's failures may consume before the tier is skipped."""
 SKIP_FRACTION = 0.02
-"""Skip duration as a fraction of the provision timeout. A job that fits no later tier loses this much per failure."""
+"""Skip duration as a fraction of the provision timeout. A job that fits no later tier is delayed this long by each
+failure."""
 MIN_SKIP_SECONDS = 5.0
 """Long enough for jobs to be rescheduled, and for the failed launch to stop counting against the pool's limits."""
 MAX_ROTATION_SECONDS = 3600.0
@@ -40,7 +41,7 @@ EC2_OWN_QUOTA = re.compile(r"dl|hpc|inf|mac|trn|[fgpux]")
 @dataclass(frozen=True)
 class LaunchFailure:
     code: str
-    """A `Refusal`, BOOT_TIMEOUT, THROTTLED or UNREACHABLE."""
+    """A `RejectionCode`, BOOT_TIMEOUT, THROTTLED or UNREACHABLE."""
     message: str
     """The provider's error message, if there is one."""
     problem: str
@@ -79,13 +80,16 @@ RULES: Mapping[str, BackoffRule] = {
 def after_launch_failure(
     failure: LaunchFailure, seconds: float, node: Node, pool: PoolSpec | None, supply: Supply, now: float
 ) -> tuple[LaunchBackoff, ...]:
-    """Return the entries to store for a launch that took `seconds` to fail. Existing entries are never shortened."""
+    """Return the backoff entries to store for a failed launch. Existing entries are never shortened.
+
+    `seconds` is how long the launch took to fail.
+    """
     tier = None if pool is None else pool.tier(node.spec.tier or "")
     if pool is None or tier is None:
         return ()
     rule = RULES.get(failure.code, DEFAULT_RULE)
     until = now + rule.seconds + _rotation_seconds(rule.scope, seconds, tier, supply)
-    if failure.accepted and rule.scope is not Scope.TIER:  # a job must not pay for it again while it tries later tiers
+    if failure.accepted and rule.scope is not Scope.TIER:  # avoid a costly retry while the job tries later tiers
         until += sum(later.provision_timeout_seconds for later in _later_tiers(pool, tier))
     first, *others = (
         LaunchBackoff(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
@@ -97,7 +101,10 @@ def after_launch_failure(
 
 
 def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBackoff, ...]:
-    """Extend the backoff while lookups of an abandoned launch also fail, since each new launch would strand a node."""
+    """Extend the backoff for as long as the provider cannot be reached to look up an abandoned launch.
+
+    Until it can, every new launch would leave behind another stranded node.
+    """
     return tuple(
         changed(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
         for entry in supply.sold_out
@@ -145,7 +152,10 @@ def after_overstatement(
 
 
 def _rotation_seconds(scope: Scope, seconds: float, tier: Tier, supply: Supply) -> float:
-    """Return how long it would take to try the tier's other options at this pace, so that they precede a retry."""
+    """Return how long it would take to try the tier's other options, if each took as long as this failed launch.
+
+    Extending the backoff by this amount ensures that they are all tried before the failed option is retried.
+    """
     options = {
         Scope.TYPE_IN_PLACE: len(tier.launch_locations) * len(supply.shapes(tier)),
         Scope.PLACE: len(tier.launch_locations),
@@ -195,10 +205,11 @@ def _quota_of(provider: str, instance_type: str) -> str:
 
 
 def _skipped_tiers(pool: PoolSpec, entries: Sequence[LaunchBackoff], now: float) -> Iterator[LaunchBackoff]:
-    """Yield the tiers to skip. Every failure in the pool renews the skips, because that is when a job is rescheduled.
+    """Yield the tiers to skip. Every failure in the pool renews the skips, because a failure reschedules a job.
 
-    A tier yields only to later tiers that have wasted less time, or the last tier could keep a job for one timeout per
-    zone. The skips are short, in case those tiers cannot serve the job. A tier reopens after those that it yields to.
+    A tier is skipped only in favor of later tiers that have wasted less time. Otherwise the last tier could hold a job
+    for one timeout per zone. Skips are short, in case the later tiers cannot serve the job. A tier's skip always ends
+    after the skips of the tiers that are preferred over it.
     """
     failures = {tier.name: [entry for entry in entries if entry.tier == tier.name] for tier in pool.tiers}
     wasted = {name: sum(entry.wasted_seconds for entry in group) for name, group in failures.items()}

@@ -28,8 +28,8 @@ def amounts(
 ) -> dict[str, Amount]:
     """Return the amounts per resource: CPU in vCPUs, memory in MiB. The utilization cap applies only to CPU.
 
-    `reserved` is the peak of all current and future allocations, so the remainder stays free indefinitely. `shape` is a
-    launched instance's type, which is used until the instance reports its inventory.
+    `reserved` is the peak of all current and future allocations, so the remainder stays free indefinitely. `shape` is
+    the type of a launched instance. It supplies the totals until the instance reports its inventory.
     """
     if facts is not None:
         inventory = facts.inventory
@@ -68,7 +68,7 @@ def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, 
 
 
 def cap_of(spec: NodeSpec, inventory: Inventory) -> float:
-    """Return the utilization cap from the spec, else the agent's if it is a valid fraction, else 1."""
+    """Return the spec's utilization cap, falling back to the agent's cap if that is a valid fraction, and then to 1."""
     if spec.utilization_cap is not None:
         return spec.utilization_cap
     return inventory.utilization_cap if 0 < inventory.utilization_cap <= 1 else 1.0

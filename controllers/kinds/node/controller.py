@@ -202,7 +202,10 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
-    """Terminate the instance, and remove the node once it is gone. Both commits fail if a job has since arrived."""
+    """Terminate the instance, and remove the node once the instance is gone.
+
+    In both cases, the commit fails if a job has been placed on the node in the meantime.
+    """
     node, view, status = builder.node, builder.view, builder.status
     if machine.is_managed(node) and status.lost_at and status.lost_at + view.keep_lost_seconds > builder.now:
         builder = builder.requeue_at(status.lost_at + view.keep_lost_seconds)
@@ -402,7 +405,7 @@ def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
 
 
 def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Sequence[Allocation]) -> list[Ref]:
-    """Return the reservations whose GPUs have just failed or disappeared, so that they can book others."""
+    """Return the reservations whose GPUs have just failed or disappeared, so that they can book replacements."""
     before, after = ({gpu.id for gpu in snapshot.gpus if gpu.healthy} for snapshot in (node.status, status))
     booked = (claim for claim in allocations if claim.owner.kind == "reservation")
     return sorted({claim.owner for claim in booked for booking in claim.devices if booking.device in before - after})
