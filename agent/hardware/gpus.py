@@ -40,7 +40,7 @@ ARCHITECTURES = {
     2: "kepler", 3: "maxwell", 4: "pascal", 5: "volta", 6: "turing", 7: "ampere", 8: "ada", 9: "hopper",
     10: "blackwell", 13: "rubin",
 }  # fmt: skip
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 
 class GpuMonitor:
@@ -302,7 +302,7 @@ class Nvml:
             return None
         return number if number >= 0 else None
 
-    def _call_or_default(self, default: Answer, function: Callable[..., Answer], *arguments: Any) -> Answer:
+    def _call_or_default(self, default: T, function: Callable[..., T], *arguments: Any) -> T:
         """Call NVML, returning `default` if the call is unsupported. Raises NVMLError if the GPU is lost."""
         try:
             return function(*arguments)

@@ -151,7 +151,7 @@ class FreeSlot:
 
 
 @dataclass(frozen=True)
-class Room:
+class SetCapacity:
     """Set a node's total and allocatable capacity per resource: vcpu in thousandths, cores, and memory in MiB.
 
     `devices` are in the order reported by the node. Existing allocations are unaffected.

@@ -320,7 +320,7 @@ class Fleet:
         after = self.view.node(name)
         if before != after:
             self.touched.add(("pool", node.spec.pool))
-            opened = before is None or after is None or not less_open(before, after)
+            opened = before is None or after is None or not _became_more_restricted(before, after)
             if opened or (self._services and _is_usable(after) and not _is_usable(before)):
                 self.backlog(node.spec.pool).unblock()
 
@@ -379,7 +379,7 @@ def claim_of(allocation: Allocation) -> Claim:
     )
 
 
-def less_open(before: NodeView, after: NodeView) -> bool:
+def _became_more_restricted(before: NodeView, after: NodeView) -> bool:
     """Return True if only the NoSchedule reasons changed, and the node accepts no job that it rejected before.
 
     Removing a dedication always counts as opening the node, because it may allow a whole-node lease.

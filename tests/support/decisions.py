@@ -1,6 +1,15 @@
 """Filters a decision's changes by type."""
 
-from rmctl.controllers.fleet.changes import AddNode, Avoid, Block, CancelDrain, RequestDrain, Room, TagSpare, Unblock
+from rmctl.controllers.fleet.changes import (
+    AddNode,
+    Avoid,
+    Block,
+    CancelDrain,
+    RequestDrain,
+    SetCapacity,
+    TagSpare,
+    Unblock,
+)
 from rmctl.controllers.runtime.decision import Label
 
 
@@ -9,7 +18,7 @@ def _changes(decision, *types):
 
 
 def capacities_of(decision):
-    return _changes(decision, Room)
+    return _changes(decision, SetCapacity)
 
 
 def blocks_of(decision):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.fleet.changes import Room
+from rmctl.controllers.fleet.changes import SetCapacity
 from rmctl.resources.devices import WHOLE, Device
 from rmctl.resources.instants import next_after
 from rmctl.resources.intervals import Hold, held_at, peak
@@ -53,7 +53,7 @@ def _reserved(name: str, allocations: Sequence[Allocation], now: float) -> int:
     )
 
 
-def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[Room, ...]:
+def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[SetCapacity, ...]:
     """Return the total and allocatable amounts that the ledger enforces. Empty if the node never connected."""
     if facts is None:
         return ()
@@ -64,7 +64,7 @@ def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, 
         "cores": (inventory.cores, inventory.cores),
         "memory": (inventory.memory_mib, inventory.memory_mib),
     }
-    return (Room(node.name, node.spec.pool, amounts, devices),)
+    return (SetCapacity(node.name, node.spec.pool, amounts, devices),)
 
 
 def cap_of(spec: NodeSpec, inventory: Inventory) -> float:

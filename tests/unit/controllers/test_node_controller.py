@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.fleet.changes import Block, Room, Unblock
+from rmctl.controllers.fleet.changes import Block, SetCapacity, Unblock
 from rmctl.controllers.node_loss import Silence
 from rmctl.resources.kinds.node import NoSchedule, SpareStatus
 from rmctl.resources.kinds.pool import PoolSpec
@@ -47,7 +47,7 @@ def test_amounts_are_total_cap_reserved_and_free() -> None:
     memory = env.node.status.capacity["memory"]
     assert (memory.total, memory.cap, memory.reserved, memory.free) == (8192, 8192, 100, 8092)
     amounts = {"vcpu": (4000, 3000), "cores": (4, 4), "memory": (8192, 8192)}
-    assert capacities_of(decision) == (Room("node-a", "local", amounts),)
+    assert capacities_of(decision) == (SetCapacity("node-a", "local", amounts),)
 
 
 @pytest.mark.req("F200", "F201", "F416")

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
-from rmctl.controllers.fleet.changes import Release, Reserve, Room
+from rmctl.controllers.fleet.changes import Release, Reserve, SetCapacity
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
@@ -414,7 +414,7 @@ def test_capacity_changes_and_releases_update_the_fleet_view_on_commit(world) ->
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 400)
     decisions = iter(
         [
-            Decision(READY, changes=(Room("n", "local", {"vcpu": (1000, 1000)}),), claims=(Reserve(claimed),)),
+            Decision(READY, changes=(SetCapacity("n", "local", {"vcpu": (1000, 1000)}),), claims=(Reserve(claimed),)),
             Decision(READY, claims=(Release("a"),)),
         ]
     )
