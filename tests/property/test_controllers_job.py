@@ -193,7 +193,7 @@ class World(JobStage):
     def _disconnect(self, name: str) -> None:
         """Disconnect a node briefly, until it is silent, or until it is lost and its instances are fenced."""
         self.state(name, connected=False, heard_at=self.now)
-        outage = self.random.choice(["moment", "silent", "lost", "lost", "given up"])
+        outage = self.random.choice(["moment", "silent", "lost", "lost", "abandoned"])
         self.reconcile_and_check()
         if outage == "moment":
             return
@@ -202,9 +202,9 @@ class World(JobStage):
         if outage == "silent":
             return
         self._fence(name)
-        if outage == "given up":
+        if outage == "abandoned":
             self.alive = {instance: node for instance, node in self.alive.items() if node != name}
-        self.after(45).state(name, lost=True, given_up=outage == "given up")
+        self.after(45).state(name, lost=True, given_up=outage == "abandoned")
 
     def _fence(self, name: str) -> None:
         """Instances that started under `onDisconnect: stop` are fenced, even if the policy has changed since."""

@@ -26,8 +26,8 @@ class World(NamedTuple):
     """serves, paused, over"""
     target: str = "none"
     """none, prepared, ready (its process runs), serves (after it took over the output), over"""
-    heard_source: str = "serves"
-    heard_target: str = "none"
+    reported_source: str = "serves"
+    reported_target: str = "none"
     ordered: frozenset[str] = frozenset()
     done: frozenset[str] = frozenset()
     """Commands that the agents have executed."""
@@ -37,12 +37,12 @@ class World(NamedTuple):
 
 
 def seen(world: World, strategy: str, *, late: bool = False, abort: str = "") -> MoveState:
-    target = {"serves": "applied"}.get(world.heard_target, world.heard_target)
+    target = {"serves": "applied"}.get(world.reported_target, world.reported_target)
     if strategy == "handover" and target == "ready":
         target = "offers"
     if target == "none" and world.ordered:
         target = "ordered"
-    return MoveState(world.heard_source == "over", target, "pause" in world.done, late=late, abort=abort)
+    return MoveState(world.reported_source == "over", target, "pause" in world.done, late=late, abort=abort)
 
 
 def agents(world: World) -> Iterator[World]:
@@ -72,8 +72,8 @@ def agents(world: World) -> Iterator[World]:
 
 
 def reports(world: World) -> Iterator[World]:
-    yield world._replace(heard_source="over" if world.source == "over" else "serves")
-    yield world._replace(heard_target=world.target)
+    yield world._replace(reported_source="over" if world.source == "over" else "serves")
+    yield world._replace(reported_target=world.target)
 
 
 def faults(world: World) -> Iterator[World]:
@@ -93,7 +93,7 @@ def reconciles(world: World, strategy: str, table: Callable = next_phase) -> Ite
         wanted = commands_for(strategy, phase, observed, pause_ordered="pause" in world.ordered)
         yield after._replace(ordered=world.ordered | wanted)
     begun = world.ordered & {"prepare", "start"}
-    both_over = world.heard_source == "over" and (world.heard_target == "over" or not begun)
+    both_over = world.reported_source == "over" and (world.reported_target == "over" or not begun)
     if world.phase in FINAL_PHASES and both_over and not world.recovered:
         yield world._replace(recovered=True)
 

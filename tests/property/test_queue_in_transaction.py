@@ -109,20 +109,20 @@ class Model:
             errors = self.entries[claim.ref].errors
             for ref in step.enqueues:
                 self.enqueue(tx, ref, tx.now)
-            self.finish(tx, claim, step.outcome, errors, woken=claim.ref in step.enqueues)
+            self.finish(tx, claim, step.outcome, errors, enqueued=claim.ref in step.enqueues)
 
-    def finish(self, tx: Tx, claim: queue.QueueClaim, outcome: str, errors: int, *, woken: bool) -> None:
+    def finish(self, tx: Tx, claim: queue.QueueClaim, outcome: str, errors: int, *, enqueued: bool) -> None:
         del self.entries[claim.ref]
         if outcome == "fail":
             queue.fail(tx, claim, DELAY_SECONDS)
-            delay = queue.MIN_RETRY_SECONDS if woken else DELAY_SECONDS
+            delay = queue.MIN_RETRY_SECONDS if enqueued else DELAY_SECONDS
             self.entries[claim.ref] = Entry(tx.now + delay, errors + 1, tx.now)
         elif outcome == "requeue":
             queue.requeue(tx, claim, DELAY_SECONDS)
-            self.entries[claim.ref] = Entry(tx.now if woken else tx.now + DELAY_SECONDS)
+            self.entries[claim.ref] = Entry(tx.now if enqueued else tx.now + DELAY_SECONDS)
         else:
             queue.settle(tx, claim)
-            if woken:
+            if enqueued:
                 self.entries[claim.ref] = Entry(tx.now)
 
 

@@ -55,9 +55,9 @@ STATUSES: dict[str, dict[str, Any]] = {
     "webhook": {"received": 7},
     "oddity": {"mine": {"of": [None, 1e-7, "\n"]}, "nothing": None},
 }
-words = st.text(st.characters(exclude_categories=("Cs",)), max_size=12)
-labels = st.dictionaries(words, words, max_size=3)
-annotations = st.dictionaries(st.one_of(st.just(KEY_ANNOTATION), words), words, max_size=3)
+strings = st.text(st.characters(exclude_categories=("Cs",)), max_size=12)
+labels = st.dictionaries(strings, strings, max_size=3)
+annotations = st.dictionaries(st.one_of(st.just(KEY_ANNOTATION), strings), strings, max_size=3)
 numbers = itertools.count()
 
 
@@ -77,10 +77,10 @@ def test_every_built_in_kind_is_covered() -> None:
 @given(
     labels=labels,
     annotations=annotations,
-    finalizers=st.lists(words, max_size=2, unique=True),
+    finalizers=st.lists(strings, max_size=2, unique=True),
     status=st.booleans(),
     owner=st.booleans(),
-    message=words,
+    message=strings,
 )
 def test_a_row_serializes_like_its_resource(store, kind, labels, annotations, finalizers, status, owner, message):
     kind_info = registry.stored_kind(kind)

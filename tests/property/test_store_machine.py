@@ -82,7 +82,7 @@ class Held:
 class QueueAndResources(RuleBasedStateMachine):
     """The model tracks four things per key.
 
-    `woken` is the time of the latest enqueue since the last claim, `failed` the time of the last recorded error,
+    `enqueued_at` is the time of the latest enqueue since the last claim, `failed` the time of the last recorded error,
     `ended` the time of the last release, and `owner` the most recently issued claim.
     """
 
@@ -94,7 +94,7 @@ class QueueAndResources(RuleBasedStateMachine):
         write(lambda tx: [tx.write(delete(table)) for table in used])
         CLOCK.time = 1_000.0
         self.known: dict[Ref, ModelResource] = {}
-        self.woken: dict[Ref, float] = {}
+        self.enqueued_at: dict[Ref, float] = {}
         self.owner: dict[Ref, QueueClaim] = {}
         self.failed: dict[Ref, float] = {}
         self.ended: dict[Ref, float] = {}
@@ -104,7 +104,7 @@ class QueueAndResources(RuleBasedStateMachine):
         return claim is not None and claim.expires_at > CLOCK.time
 
     def wake(self, ref: Ref) -> None:
-        self.woken[ref] = CLOCK.time
+        self.enqueued_at[ref] = CLOCK.time
 
     @rule(ref=KEYS, document=DOCUMENTS)
     def apply(self, ref: Ref, document: Any) -> None:
@@ -175,7 +175,7 @@ class QueueAndResources(RuleBasedStateMachine):
                 held = Held(claim, resources.find(tx, claim.ref))
                 if during:
                     queue.enqueue(tx, claim.ref)
-                tx.attempt(partial(self._finish, one=held, how=how))
+                tx.attempt(partial(self._finish, entry=held, how=how))
                 return held
             return None
 
@@ -191,19 +191,19 @@ class QueueAndResources(RuleBasedStateMachine):
     def _record_claims(self, claims: list[QueueClaim]) -> None:
         for claim in claims:
             assert claim.ref not in self.owner, "two claims on one key"
-            self.woken.pop(claim.ref, None)
+            self.enqueued_at.pop(claim.ref, None)
         rows = queue_rows()
         for ref in [ref for ref in self.owner if not self.live(ref) and rows[ref].expires_at is None]:
             del self.owner[ref]  # its expired lease was revoked, which counts as an error
             self.failed[ref] = CLOCK.time
 
-    @rule(one=held, how=ENDINGS)
-    def finish(self, one: Held, how: str) -> None:
-        ref = one.claim.ref
-        valid = self.owner.get(ref) is one.claim and self.live(ref)
+    @rule(entry=held, how=ENDINGS)
+    def finish(self, entry: Held, how: str) -> None:
+        ref = entry.claim.ref
+        valid = self.owner.get(ref) is entry.claim and self.live(ref)
         before = contents()
         try:
-            write(partial(self._finish, one=one, how=how))
+            write(partial(self._finish, entry=entry, how=how))
         except ClaimLost:
             assert not valid, "a live claim was rejected"
             assert contents() == before, "a write with a lost claim was committed"
@@ -211,15 +211,15 @@ class QueueAndResources(RuleBasedStateMachine):
         except Conflict:
             assert valid, "a lost claim reached the resource write"
             assert contents() == before, "a conflicting reconcile was committed"
-            write(partial(queue.rerun, claim=one.claim, delay=8.0))
+            write(partial(queue.rerun, claim=entry.claim, delay=8.0))
             how = "rerun"
         assert valid, "a lost claim was accepted"
         del self.owner[ref]
         self.ended[ref] = CLOCK.time
-        self._update_model(ref, one, how)
+        self._update_model(ref, entry, how)
 
-    def _finish(self, tx: Tx, one: Held, how: str) -> None:
-        claim, resource = one.claim, one.resource
+    def _finish(self, tx: Tx, entry: Held, how: str) -> None:
+        claim, resource = entry.claim, entry.resource
         if resource is not None and how in ("settle", "requeue"):
             queue.check_claim(tx, claim)
             status = PoolStatus(conditions=(condition("Ready", True, "HasCapacity"),))
@@ -236,19 +236,19 @@ class QueueAndResources(RuleBasedStateMachine):
         }
         endings[how]()
 
-    def _update_model(self, ref: Ref, one: Held, how: str) -> None:
-        gone = how == "settle" and one.resource is not None and one.resource.deleting
+    def _update_model(self, ref: Ref, entry: Held, how: str) -> None:
+        gone = how == "settle" and entry.resource is not None and entry.resource.deleting
         if gone:
             del self.known[ref]
-            self.woken.pop(ref, None)
+            self.enqueued_at.pop(ref, None)
         elif how in ("rerun", "release"):
-            self.woken.setdefault(ref, CLOCK.time)
+            self.enqueued_at.setdefault(ref, CLOCK.time)
         row = queue_rows().get(ref)
-        if how == "settle" and ref not in self.woken:
+        if how == "settle" and ref not in self.enqueued_at:
             assert row is None, "a settled key is still queued without an enqueue"
-        if how == "fail" or (how == "rerun" and one.claim.conflicts >= queue.MAX_CONFLICT_RETRIES):
+        if how == "fail" or (how == "rerun" and entry.claim.conflicts >= queue.MAX_CONFLICT_RETRIES):
             assert row is not None
-            assert row.errors == one.claim.errors + 1
+            assert row.errors == entry.claim.errors + 1
             self.failed[ref] = CLOCK.time
 
     @invariant()
@@ -265,7 +265,7 @@ class QueueAndResources(RuleBasedStateMachine):
         rows = queue_rows()
         for ref in self.owner:
             assert ref in rows, f"{ref} is claimed but not in the queue"
-        for ref, at in self.woken.items():
+        for ref, at in self.enqueued_at.items():
             assert ref in rows, f"{ref} was enqueued but is not in the queue"
             row = rows[ref]
             due = max(at, self.ended.get(ref, at))

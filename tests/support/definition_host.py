@@ -133,14 +133,14 @@ def a_host_harness(
     engine: str = "store",
     projects: Mapping[str, Path] | None = None,
 ) -> Iterator[HostHarness]:
-    house = HostHarness(directory, limits=limits, engine=engine, projects=projects)
+    harness = HostHarness(directory, limits=limits, engine=engine, projects=projects)
     try:
-        yield house
+        yield harness
     finally:
-        for workflow_engine in house.host.engines.values():
+        for workflow_engine in harness.host.engines.values():
             workflow_engine.stop()
-        house.host.reconciler.stop()
-        house.store.close()
+        harness.host.reconciler.stop()
+        harness.store.close()
 
 
 def has_exited(pid: int) -> bool:
@@ -151,10 +151,10 @@ def has_exited(pid: int) -> bool:
         return True
 
 
-def run_until_second_step(house: HostHarness, run_id: str) -> tuple[threading.Thread, int]:
+def run_until_second_step(harness: HostHarness, run_id: str) -> tuple[threading.Thread, int]:
     """Start a run and wait until it is in its second step. Returns its thread and the runner's pid."""
-    thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
+    thread = threading.Thread(target=harness.host.engine.run, args=(run_id,))
     thread.start()
-    pid = house.directory / "pid"
+    pid = harness.directory / "pid"
     until(lambda: pid.exists() and pid.read_text())
     return thread, int(pid.read_text())

@@ -42,7 +42,7 @@ def plural(reason):
 
 
 def no_tier(node):
-    return f"is in tier {node.tier}, which the pool does not have" if node.tier else "is in no tier of the pool"
+    return f"is in tier {node.tier}, which the pool does not define" if node.tier else "is not in any tier"
 
 
 def in_reservation(world, request, nodes, compliant):
@@ -199,19 +199,19 @@ def rejection_reason(world, request, node, scope=ALL):  # noqa: C901  mirrors th
     if holders:
         return f"is used exclusively by {display_name(holders[0])}"
     if request.exclusive and others:
-        return "is in use by other jobs, exclusive use needed"
+        return "is in use by other jobs, but exclusive use is required"
     conflicting = sorted(claim.owner for claim in here if claim.owner in request.separate)
     if conflicting:
         return f"is excluded: the job must avoid {display_name(conflicting[0])}"
     siblings = placed_peers(world, group, me)
     if siblings and not any(claim.owner in siblings for claim in claims_on(world, node)):
         first = min(claim.node for claim in world.claims if claim.owner == siblings[0])
-        return f"is excluded: the job must join {display_name(siblings[0])} on {first}"
+        return f"is excluded: the job must run with {display_name(siblings[0])} on {first}"
     if request.same_zone == "hard":
         for peer, zones in peer_zones(world, request):
             if node.zone not in zones:
-                where = f"in zone {min(zones)}" if min(zones) else "outside of all zones"
-                return f"is excluded: the job must join {display_name(peer)} {where}"
+                where = f"in zone {min(zones)}" if min(zones) else "on a node without a zone"
+                return f"is excluded: the job must run with {display_name(peer)} {where}"
     return None
 
 

@@ -104,15 +104,17 @@ def assignment(world, request, node, tier, scope=ALL):
         if all(worst_link(node, subset) != "NV" for subset in combinations(groups[at], asks[at].count)):
             unknown = all(link(node, a, b) == "?" for a, b in combinations(groups[at], 2))
             detail = ": it reports no links between them" if unknown else ""
-            return f"has no free set of {asks[at].count} {asks[at].kind} joined by NVLink{detail}"
+            return f"has no free set of {asks[at].count} {asks[at].kind} connected by NVLink{detail}"
     first = asks[linked[0]]
-    return f"has no free set of {first.count} {first.kind} joined by NVLink beside the other requested devices"
+    return (
+        f"has no free set of {first.count} {first.kind} connected by NVLink in addition to the other requested devices"
+    )
 
 
 def shortage_reason(usable, every, wanted, ask):
     if every > usable:
         selector = format_selector(ask.selector)
-        return f"has {usable:g} {ask.kind} free where {selector}, {wanted:g} needed ({every:g} free in all)"
+        return f"has {usable:g} {ask.kind} free where {selector}, {wanted:g} needed ({every:g} free in total)"
     return f"has {usable:g} {ask.kind} free, {wanted:g} needed"
 
 

@@ -39,6 +39,6 @@ def commit_decision(tx: Tx, resource: Resource[Any, Any], decision: Decision) ->
     commit(tx, claim_key(tx, resource.ref), resource, decision)
 
 
-def reconcile_next(store: Store, passes: ReconcileLoop) -> bool:
+def reconcile_next(store: Store, loop: ReconcileLoop) -> bool:
     """Reconcile the next ready key in its own transaction. Returns False if no key is ready."""
-    return store.write(lambda tx: passes._run_batch(tx, queue.MAIN, limit=1) > 0)
+    return store.write(lambda tx: loop._run_batch(tx, queue.MAIN, limit=1) > 0)

@@ -20,7 +20,7 @@ class Before(Spec):
     size: int = 1
 
 
-class Told(Status):
+class Observed(Status):
     seen: int = 0
 
 
@@ -65,13 +65,13 @@ def lets_go(ctx: Any, resource: Any) -> Result:
 
 def changed(trial: Trial, **models: Any) -> None:
     """Replace the definition, as if its file had been edited."""
-    merged = {"spec": Before, "status": Told, **models}
+    merged = {"spec": Before, "status": Observed, **models}
     trial._runners._definition = resource_manager("gadget", **merged)(lets_go)
 
 
 @pytest.fixture
 def trial() -> Any:
-    with Trial(resource_manager("gadget", spec=Before, status=Told)(settles)) as trial:
+    with Trial(resource_manager("gadget", spec=Before, status=Observed)(settles)) as trial:
         trial.apply("g", {"place": {"path": "here", "mode": 4}, "size": 2})
         trial.run()
         yield trial
@@ -81,10 +81,10 @@ def trial() -> Any:
 @pytest.mark.parametrize(
     ("models", "status"),
     [
-        ({"spec": Less}, "Told(seen=7)"),
-        ({"spec": NestedLess}, "Told(seen=7)"),
-        ({"spec": More}, "Told(seen=7)"),
-        ({"spec": Other}, "Told(seen=7)"),
+        ({"spec": Less}, "Observed(seen=7)"),
+        ({"spec": NestedLess}, "Observed(seen=7)"),
+        ({"spec": More}, "Observed(seen=7)"),
+        ({"spec": Other}, "Observed(seen=7)"),
         ({"status": Renamed}, "Renamed(looked='')"),
         ({"status": Needing, "initial_status": lambda spec: {"must": spec.size}}, "Needing(must=2)"),
         ({"spec": Less, "status": Needing, "initial_status": lambda spec: {"must": spec.size}}, "Needing()"),
@@ -104,7 +104,7 @@ def test_field_removed_from_the_model_is_ignored(trial: Trial) -> None:
     changed(trial, spec=NestedLess)
     trial.wake("g")
     trial.run()
-    assert trial.events("g")[0] == "Cleaned: here Told(seen=7)"
+    assert trial.events("g")[0] == "Cleaned: here Observed(seen=7)"
 
 
 @pytest.mark.req("T48")

@@ -30,14 +30,17 @@ Input = Callable[[Any], dict[str, Any]]
 
 
 def a_site(
-    *, key: str = "build", workflow: str = "build", given: Input = lambda resource: {"branch": resource.spec.branch}
+    *,
+    key: str = "build",
+    workflow: str = "build",
+    make_input: Input = lambda resource: {"branch": resource.spec.branch},
 ) -> Trial:
     """A resource that requests one build, and reports the build's state in its Ready condition."""
 
     def reconcile(ctx: Any, resource: Any) -> Any:
         if resource.deleting:
             return ctx.settled(finalizers=[])
-        run = ctx.workflows.ensure(key=key, workflow=workflow, input=given(resource))
+        run = ctx.workflows.ensure(key=key, workflow=workflow, input=make_input(resource))
         reason = run.state.title()
         return ctx.settled({"got": run.result}, conditions=[ctx.condition_true("Ready", reason, run.error)])
 
@@ -75,7 +78,7 @@ def test_different_input_under_the_same_key_is_an_error() -> None:
     with a_site() as trial:
         trial.apply("s", {"branch": "other"})
         trial.run()
-        error = "EffectMismatch: build is already recorded with another input.branch: use another key"
+        error = "EffectMismatch: build is already recorded with a different input.branch: use a new key"
         assert trial.events("s")[0].startswith(f"ReconcileFailed: {error}")
         assert len(trial.runs("s")) == 1
 
@@ -117,12 +120,12 @@ def test_async_reconcile_can_await_ensure() -> None:
 
 
 def test_async_run_fails_if_a_step_is_not_awaited() -> None:
-    async def build(ctx: Any, _given: Any) -> None:
+    async def build(ctx: Any, _input: Any) -> None:
         ctx.step("compile", lambda: "done")
 
     requests: list[Any] = []
     outcome = execute(workflow("build")(build), {"input": {}}, requests.append, Clock(), Cancellation())
-    why = "NotAwaited: ctx.step of compile was not awaited: write await before it"
+    why = "NotAwaited: ctx.step for compile was not awaited: add await before the call"
     assert (outcome, requests) == ({"failed": why}, [])
 
 
@@ -177,7 +180,7 @@ def test_fork_of_a_cancelled_run_does_not_repeat_an_unresolved_manual_step() -> 
     with a_site() as trial:
         run = begun(trial)
         trial._store.write(lambda tx: workflow_runs.cancel(tx, run, "enough"))
-        assert trial.events("s")[0] == "WorkflowUncertain: build build: unknown whether these steps have happened: push"
+        assert trial.events("s")[0] == "WorkflowUncertain: build build: the outcome of these steps is unknown: push"
         forked = trial._store.write(lambda tx: workflow_runs.create_attempt(tx, run, 2))
         assert steps(trial, forked) == [("a", "done", "A"), ("push", "started", None)]
         assert steps(trial, run) == [("a", "done", "A"), ("b", "failed", None), ("push", "started", None)]
@@ -227,7 +230,7 @@ def test_run_of_a_deleted_resource_cannot_be_forked() -> None:
         run = begun(trial)
         trial.delete("s")
         for _ in ("is being deleted", "is gone"):
-            with pytest.raises(Problem, match="has been deleted, or is being deleted"):
+            with pytest.raises(Problem, match="has been deleted or is being deleted"):
                 trial._store.write(lambda tx: fork_run(tx, run, "it"))
             trial.run()
         assert trial.get("s") is None
@@ -256,15 +259,15 @@ def test_why_names_the_child_run_and_what_it_waits_for() -> None:
             (section,) = (candidate for candidate in reasons.sections if candidate.title == "Child runs")
             return section.rows[0][-1], reasons.steps[0]
 
-        assert explanation()[0] == "starts next"
+        assert explanation()[0] == "next in the queue"
         trial._store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
         assert explanation()[0] == "the server is paused: restored"
         trial._store.write(pauses.resume_effects)
         run = begun(trial)
-        assert explanation()[0] == "runs in process 1"
+        assert explanation()[0] == "running in process 1"
         trial._store.write(lambda tx: workflow_steps.wait(tx, run, "push"))
         assert explanation() == (
-            "waits for a person to record the outcome of a step: push",
+            "waiting for a user to record the outcome of step: push",
             f"rmctl runs resume {run.run_id[:8]} --value JSON --reason WHY",
         )
 
@@ -276,7 +279,7 @@ def test_why_distinguishes_a_checkpoint_from_a_step_of_unknown_outcome() -> None
         with trial._store.read() as tx:
             reasons = build_report(tx, resources.get(tx, Ref("site", "s", "default")))
         (section,) = (candidate for candidate in reasons.sections if candidate.title == "Child runs")
-        assert section.rows[0][-1] == "waits for a person to resume it from the checkpoint: approval"
+        assert section.rows[0][-1] == "waiting for a user to resume it from checkpoint: approval"
         assert reasons.steps[0] == f"rmctl runs resume {run.run_id[:8]} --reason WHY"
 
 
@@ -312,12 +315,12 @@ def test_mismatched_completion_is_ignored_and_emits_an_event() -> None:
             known = {"uid": new.uid, "key": new.key, "run_id": new.run_id, "attempt": 2, "state": "succeeded"}
             return trial._store.write(lambda tx: workflow_runs.complete(tx, Completion(**{**known, **overrides})))
 
-        assert complete(run_id="nobody") == "no such run"
-        assert complete(attempt=1) == "it is for another request or attempt"
-        assert complete(key="other") == "it is for another request or attempt"
-        assert complete(run_id=old.run_id, attempt=1) == "attempt 2 has replaced it"
+        assert complete(run_id="nobody") == "the run was not found"
+        assert complete(attempt=1) == "it is for a different request or attempt"
+        assert complete(key="other") == "it is for a different request or attempt"
+        assert complete(run_id=old.run_id, attempt=1) == "it was superseded by attempt 2"
         assert complete(result=1) is None
-        assert complete(result=1) == "it has been reported already"
+        assert complete(result=1) == "it has already been reported"
         assert complete(state="failed") == "the run is already succeeded"
         ignored = [event for event in trial.events("s") if event.startswith("WorkflowCompletionIgnored")]
         assert len(ignored) == 5
@@ -337,15 +340,15 @@ def test_a_key_has_1_to_512_characters_without_control_characters(key: str, take
 
 
 def test_deeply_nested_input_is_rejected() -> None:
-    def given(_one: Any) -> dict[str, Any]:
+    def make_input(_resource: Any) -> dict[str, Any]:
         value: dict[str, Any] = {}
         for _ in range(64):
             value = {"in": value}
         return value
 
-    with a_site(given=given) as trial:
+    with a_site(make_input=make_input) as trial:
         assert trial.runs("s") == ()
-        assert any("request: nested deeper than 64" in event for event in trial.events("s"))
+        assert any("request: nested more than 64 levels deep" in event for event in trial.events("s"))
 
 
 @pytest.mark.req("CW5")
@@ -354,7 +357,7 @@ def test_unknown_workflow_fails_the_reconcile_and_records_no_run() -> None:
         trial._reconciler._has_workflow = lambda _name, _project: False
         trial.apply("s", {"branch": "x"})
         trial.run()
-        assert 'NoWorkflow: no workflow build in project "default"' in trial.events("s")[0]
+        assert 'NoWorkflow: workflow build not found in project "default"' in trial.events("s")[0]
         assert len(trial.runs("s")) == 1
 
 

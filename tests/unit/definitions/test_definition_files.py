@@ -82,7 +82,7 @@ def test_file_with_a_reserved_name_is_not_registered(directories: SearchPath, tm
     path = put(tmp_path / "resource-managers", "metrics")
     assert (registry.kind_named("metrics"), directories.paths()) == (None, frozenset())
     assert directories.find_files("default").rejected == {
-        path: f"{path}: the name metrics is reserved by rmctl: choose another one"
+        path: f"{path}: the name metrics is reserved by rmctl: choose a different name"
     }
 
 
@@ -108,11 +108,11 @@ def test_file_exports_one_definition_matching_its_name(tmp_path: Path) -> None:
     [
         ("", "expected one definition, found none"),
         (MINIMAL.format(name="gadget") + MINIMAL.format(name="gadget").replace("reconcile", "other"), "found 2"),
-        (MINIMAL.format(name="lamp"), 'defines "lamp", the file name says "gadget"'),
+        (MINIMAL.format(name="lamp"), 'defines "lamp", but the filename requires "gadget"'),
         ("def (", "line 1: "),
         ("\n1 / 0\n", "line 2: ZeroDivisionError: division by zero"),
         ("import sys; sys.exit(4)", "calls sys.exit(4) when it is imported"),
-        ("#" * (MAX_SOURCE_BYTES + 1), f"at most {MAX_SOURCE_BYTES} bytes"),
+        ("#" * (MAX_SOURCE_BYTES + 1), f"exceeds the limit of {MAX_SOURCE_BYTES} bytes"),
     ],
     ids=["none", "two", "another's name", "syntax", "raises", "exits", "long"],
 )
@@ -132,7 +132,7 @@ def test_non_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
     endless = tmp_path / "endless.resource_manager.py"
     endless.symlink_to("/dev/zero")
     for path in (pipe, directory, endless):
-        with pytest.raises(InvalidDefinition, match="is not a regular file"):
+        with pytest.raises(InvalidDefinition, match=": not a regular file"):
             source(path)
 
 
@@ -183,26 +183,26 @@ def test_spec_is_validated_again_if_the_file_changes_concurrently(tmp_path: Path
     [
         ('"Gadget", spec=S', "must match"),
         ("7, spec=S", "must match"),
-        ('"gadget", spec=dict', "spec: expected a class made from rmctl.Spec, got <class 'dict'>"),
-        ('"gadget", spec=S()', "spec: expected a class made from rmctl.Spec, got S"),
-        ('"gadget", spec=S, status=5', "status: expected a class made from rmctl.Status, got 5"),
+        ('"gadget", spec=dict', "spec: expected a subclass of rmctl.Spec, got <class 'dict'>"),
+        ('"gadget", spec=S()', "spec: expected a subclass of rmctl.Spec, got S"),
+        ('"gadget", spec=S, status=5', "status: expected a subclass of rmctl.Status, got 5"),
         (
             '"gadget", spec=S, status=type("T", (S,), {"__annotations__": {"observed_generation": int}})',
             "ValueError: status.observedGeneration is reserved: the runtime sets it",
         ),
         (
             '"gadget", spec=S, status=type("T", (S,), {"__annotations__": {"must": int}})',
-            "ValueError: status.must: expected a default, or an initial_status",
+            "ValueError: status.must: needs a default or an initial_status",
         ),
         ('"gadget", spec=S, deadline=0', "deadline: must be > 0 seconds"),
         ('"gadget", spec=S, deadline=float("nan")', "deadline: must be > 0 seconds"),
         ('"gadget", spec=S, deadline=3601', "at most 3600; use a workflow for longer work"),
         ('"gadget", spec=S, deadline="5"', "deadline: must be > 0 seconds"),
-        ('"gadget", spec=S, every="x"', "every: must be >= 1 seconds"),
-        ('"gadget", spec=S, cron="61 * * * *"', 'ValueError: cron: "61 . . . ." is not a cron schedule'),
+        ('"gadget", spec=S, every="x"', "every: must be at least 1 second"),
+        ('"gadget", spec=S, cron="61 * * * *"', 'ValueError: cron: "61 . . . ." is not a valid cron schedule'),
         (
             '"gadget", spec=S, cron="* * * * *", time_zone="Mars/X"',
-            'ValueError: time_zone: "Mars/X" is not a time zone',
+            'ValueError: time_zone: "Mars/X" is not a known time zone',
         ),
     ],
 )
@@ -248,7 +248,7 @@ def test_a_missing_extra_is_named_with_the_command_that_installs_it(tmp_path: Pa
     path = tmp_path / "review.resource_manager.py"
     path.write_text("import gidgethub.not_installed\n")
     with pytest.raises(
-        InvalidDefinition, match=r"""from the extra "github" of rmctl.*pipx install --force '\.\[github\]'"""
+        InvalidDefinition, match=r"""from rmctl's "github" extra.*pipx install --force '\.\[github\]'"""
     ):
         load(path)
 

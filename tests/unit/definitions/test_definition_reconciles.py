@@ -98,7 +98,7 @@ async def reconcile(ctx, resource):
     BODY
     return ctx.settled(conditions=[condition_true("Ready", "Made")])
 """
-EFFECT = "ctx.effects.ensure of k was not awaited (gadget.resource_manager.py:10): write await before it"
+EFFECT = "ctx.effects.ensure for k was not awaited (gadget.resource_manager.py:10): add await before the call"
 
 
 @pytest.mark.req("T54")
@@ -109,7 +109,7 @@ EFFECT = "ctx.effects.ensure of k was not awaited (gadget.resource_manager.py:10
         ("ctx.effects.ensure(**wanted()).ref", f"{EFFECT}; AttributeError: 'coroutine' object has no attribute 'ref'"),
         ("await ctx.effects.ensure(**wanted('j')); ctx.effects.ensure(**wanted())", EFFECT),
         ("task = asyncio.create_task(ctx.effects.ensure(**wanted())); await asyncio.sleep(0)", EFFECT),
-        ("ctx.workflows.ensure(key='w', workflow='build', input={})", "ctx.workflows.ensure of w was not awaited"),
+        ("ctx.workflows.ensure(key='w', workflow='build', input={})", "ctx.workflows.ensure for w was not awaited"),
     ],
     ids=["forgotten", "used", "the second one", "a task nobody awaits", "a workflow"],
 )
@@ -223,16 +223,16 @@ def test_conditions_merge_by_type_and_go_stale_with_a_new_generation() -> None:
 
 @pytest.mark.req("T23", "CC5")
 @pytest.mark.parametrize(
-    ("given", "why"),
+    ("returned", "why"),
     [
         (None, "reconcile returned nothing"),
         ("settled", "reconcile returned str"),
         (Result(status={"seen": "many"}), "seen"),
         (Result(status=3), "status: expected the definition's model or a mapping, got int"),
         (Result(status={"reading": float("nan")}), "status: Out of range float values are not JSON compliant"),
-        (Result(conditions=(condition_true("A", "x"), condition_true("A", "y"))), "named twice"),
+        (Result(conditions=(condition_true("A", "x"), condition_true("A", "y"))), "duplicate type"),
         (Result(conditions=(condition_true("", "x"),)), "must match"),
-        (Result(conditions=(condition_true("A", ""),)), "without a type or reason"),
+        (Result(conditions=(condition_true("A", ""),)), "missing type or reason"),
         (
             Result(conditions=(condition_true("A", "a b"),)),
             'condition A: the reason "a b" must be one word in PascalCase',
@@ -258,8 +258,8 @@ def test_conditions_merge_by_type_and_go_stale_with_a_new_generation() -> None:
         "raises",
     ],
 )
-def test_invalid_result_backs_off_and_writes_nothing(given: Any, why: str) -> None:
-    with gadget(returning(given)) as trial:
+def test_invalid_result_backs_off_and_writes_nothing(returned: Any, why: str) -> None:
+    with gadget(returning(returned)) as trial:
         assert trial.run() == 1
         stored = trial.get("g")
         assert stored is not None
@@ -294,23 +294,23 @@ def failure_event(trial: Trial) -> str:
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        (lambda ctx: ctx.settled(finalizers="abc"), "TypeError: finalizers: expected a list of texts"),
+        (lambda ctx: ctx.settled(finalizers="abc"), "TypeError: finalizers: expected a list of strings"),
         (
             lambda ctx: ctx.settled(conditions=["Ready"]),
-            "conditions: expected a list made with condition_true",
+            "conditions: expected a list of condition_true",
         ),
         (lambda ctx: ctx.settled(conditions=condition_true("A", "x")), "TypeError: conditions: expected a list"),
         (lambda ctx: ctx.requeue_after("soon"), "requeue_after: expected seconds >= 0, got soon"),
-        (lambda ctx: ctx.event("not a type", "x"), "ValueError: event: its type must match"),
-        (lambda ctx: ctx.event("Fine", {"a": 1}), "TypeError: event: expected a message as text"),
-        (lambda ctx: ensured(ctx, key=5), "TypeError: effect key: expected text, got int"),
-        (lambda ctx: ensured(ctx, kind=None), "TypeError: kind: expected text, got NoneType"),
+        (lambda ctx: ctx.event("not a type", "x"), "ValueError: event: the type must match"),
+        (lambda ctx: ctx.event("Fine", {"a": 1}), "TypeError: event: message must be a string"),
+        (lambda ctx: ensured(ctx, key=5), "TypeError: effect key: expected a string, got int"),
+        (lambda ctx: ensured(ctx, kind=None), "TypeError: kind: expected a string, got NoneType"),
         (lambda ctx: ensured(ctx, request=[1]), "TypeError: effects.ensure: request: expected a dict, got list"),
         (lambda ctx: ensured(ctx, request={"a": object()}), "ValueError: Object of type object is not JSON"),
         (lambda ctx: ensured(ctx, key="x" * 513), "EffectMismatch: key: expected 1 to 512 characters"),
         (
             lambda ctx: ctx.workflows.ensure(key="k", workflow=3, input={}),
-            "workflow: expected text, got int",
+            "workflow: expected a string, got int",
         ),
     ],
 )
@@ -332,7 +332,7 @@ def ensured(ctx: Any, **overrides: Any) -> Any:
     ("watch", "why"),
     [
         (lambda _: "/etc/hosts", "watch returned str: expected a list of paths"),
-        (lambda _: [str(n) for n in range(101)], "watch returned 101 paths: at most 100"),
+        (lambda _: [str(n) for n in range(101)], "watch returned 101 paths: the limit is 100"),
         (lambda _: 1 / 0, "ZeroDivisionError"),
     ],
     ids=["text", "many", "raises"],
@@ -363,7 +363,7 @@ def test_long_condition_message_is_truncated() -> None:
 def test_status_larger_than_a_mebibyte_fails_the_reconcile() -> None:
     with gadget(lambda ctx, _: ctx.settled({"colour": "x" * 1_048_576})) as trial:
         trial.run()
-        assert "status is over its limit of 1048576 bytes" in trial.events("g")[0]
+        assert "status exceeds the limit of 1048576 bytes" in trial.events("g")[0]
 
 
 @pytest.mark.req("CF6", "T39")
@@ -413,9 +413,12 @@ def test_effect_is_recovered_not_repeated_after_a_crash() -> None:
 
 def test_trial_reports_unknown_effect_and_run_keys() -> None:
     with gadget(lambda ctx, _: ensured(ctx) and ctx.settled()) as trial:
-        with pytest.raises(AssertionError, match="no effect with the key make was applied"), trial.crash_after("make"):
+        with (
+            pytest.raises(AssertionError, match="no crash was simulated: effect make was never applied"),
+            trial.crash_after("make"),
+        ):
             trial.run()
-        with pytest.raises(ValueError, match="g has no run with the key build; its keys: none"):
+        with pytest.raises(ValueError, match="g has no run with key build; available keys: none"):
             trial.finish("g", "build")
 
 
@@ -426,7 +429,7 @@ def test_effect_that_fails_before_taking_place_is_applied_once() -> None:
 
     def apply() -> str:
         if dies.pop() if dies else False:
-            raise ConnectionError("the line is down")
+            raise ConnectionError("the network is down")
         world.append("thing")
         return "thing"
 
@@ -443,13 +446,13 @@ def test_effect_that_fails_before_taking_place_is_applied_once() -> None:
         assert stored is not None
         assert stored.status["colour"] == "applied"
         assert [effect.attempts for effect in trial.effects("g")] == [2]
-        assert "EffectIndeterminate: make k: ConnectionError: the line is down" in trial.events("g")
+        assert "EffectIndeterminate: make k: ConnectionError: the network is down" in trial.events("g")
 
 
 @pytest.mark.req("CF5", "T34")
 def test_observe_error_keeps_the_record_and_fails_the_reconcile() -> None:
     def observe() -> None:
-        raise TimeoutError("no answer")
+        raise TimeoutError("no response")
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
         ctx.effects.ensure(key="k", kind="make", request={}, observe=observe, apply=lambda: Unknown("who knows"))
@@ -466,7 +469,7 @@ def test_observe_error_keeps_the_record_and_fails_the_reconcile() -> None:
     ("seen", "why"),
     [
         (lambda: {}["id"], "KeyError: 'id'"),
-        (lambda: 42, "TypeError: observe returned int: expected Applied, Absent, Unknown, a text or None"),
+        (lambda: 42, "TypeError: observe returned int: expected Applied, Absent, Unknown, a string or None"),
     ],
     ids=["raises", "wrong type"],
 )
@@ -629,7 +632,7 @@ def test_definitions_model_validates_the_spec_and_sets_the_initial_status() -> N
         with pytest.raises(Invalid) as refused:
             trial.apply("g", {"size": "large", "sise": 1})
         assert sorted(map(str, refused.value.errors)) == [
-            'spec.size: expected an integer, got text "large"; write a plain number',
+            'spec.size: expected an integer, got string "large"; use a plain number',
             "unknown field spec.sise (did you mean size?)",
         ]
         assert trial.get("g") is None
@@ -649,7 +652,7 @@ def test_validator_exception_is_blamed_on_the_spec_not_the_initial_status() -> N
         size: int = 1
 
     definition = resource_manager("gadget", spec=Fragile)(returning(Result()))
-    with Trial(definition) as trial, pytest.raises(Invalid, match=r"spec: its model raised KeyError: 2"):
+    with Trial(definition) as trial, pytest.raises(Invalid, match=r"spec: the spec model raised KeyError: 2"):
         trial.apply("g", {"size": 2})
 
 
@@ -665,15 +668,15 @@ class ConcurrentlySavedRunners(ThreadRunners):
         self.digest = "new"
         if digest == "old":
             raise InvalidDefinition("changed since it was hashed")
-        return super().take(path, digest, project)
+        return super().acquire(path, digest, project)
 
 
 def test_file_saved_during_a_reconcile_is_not_reported_as_unusable() -> None:
     with gadget(returning(Result(conditions=(condition_true("Ready", "Fine"),)))) as trial:
         runners = ConcurrentlySavedRunners(trial.definition, trial.clock)
-        passes = DefinitionReconciler(trial._store, trial.clock, runners, runners)
-        (claim,) = trial._store.write(lambda tx: passes.claim_keys(tx, 1))
-        passes.run(claim)
+        reconciler = DefinitionReconciler(trial._store, trial.clock, runners, runners)
+        (claim,) = trial._store.write(lambda tx: reconciler.claim_keys(tx, 1))
+        reconciler.run(claim)
         stored = trial.get("g")
         assert stored is not None
         assert stored.condition("Ready") == "True/Fine"
@@ -682,7 +685,7 @@ def test_file_saved_during_a_reconcile_is_not_reported_as_unusable() -> None:
 def test_too_many_conditions_fail_the_reconcile() -> None:
     many = Result(conditions=tuple(condition_true(f"C{number}", "Fine") for number in range(101)))
     with gadget(returning(many)) as trial:
-        assert failure_event(trial) == "ReconcileFailed: at most 100 conditions"
+        assert failure_event(trial) == "ReconcileFailed: too many conditions: the limit is 100"
 
 
 @pytest.mark.parametrize("name", ["observedGeneration", "conditions", "workflowRun"])

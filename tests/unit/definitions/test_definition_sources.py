@@ -65,10 +65,10 @@ def test_cron_follows_its_time_zone_across_the_end_of_daylight_saving_time() -> 
 @pytest.mark.parametrize(
     ("sources", "why"),
     [
-        ({"every": 0.5}, "every: must be >= 1 seconds"),
-        ({"cron": "61 * * * *"}, 'minute "61" is not allowed'),
+        ({"every": 0.5}, "every: must be at least 1 second"),
+        ({"cron": "61 * * * *"}, 'minute "61" is invalid'),
         ({"cron": "* * * * * *"}, "expected five fields: minute, hour, day, month, weekday"),
-        ({"cron": "0 0 * * *", "time_zone": "Mars/Olympus"}, "is not a time zone"),
+        ({"cron": "0 0 * * *", "time_zone": "Mars/Olympus"}, "is not a known time zone"),
     ],
 )
 def test_invalid_event_source_is_rejected(sources: dict[str, Any], why: str) -> None:
@@ -144,7 +144,7 @@ def test_watched_files_are_checked_before_the_reconcile_runs(tmp_path: Path) -> 
     file = tmp_path / "used"
 
     def reconcile(ctx: Any, _resource: Any) -> Any:
-        file.write_text("written in the pass itself")
+        file.write_text("written during the reconcile")
         return ctx.settled()
 
     with a_clock(watch=lambda resource: [resource.spec.path]) as trial:

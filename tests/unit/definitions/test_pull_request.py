@@ -131,7 +131,7 @@ def test_a_required_check_that_does_not_exist_is_named(trial: Trial, forge: InMe
     assert stored is not None
     (message,) = [condition.message for condition in stored.conditions if condition.type == "Ready"]
     assert message == (
-        "waiting for test, ci/jenkins; there is no check run ci/jenkins yet, and commit statuses do not count"
+        "waiting for test, ci/jenkins; no check run named ci/jenkins exists yet (commit statuses are ignored)"
     )
 
 

@@ -51,10 +51,10 @@ def test_repeated_reconciles_start_one_review_which_blocks_the_merge(trial: Tria
 
 
 @pytest.mark.parametrize(
-    ("result", "words"),
+    ("result", "prefix"),
     [
         ({"approved": False, "words": "it has no tests"}, "read-it rejected it: it has no tests"),
-        ({"approved": False}, "read-it rejected it: it gave no reason"),
+        ({"approved": False}, "read-it rejected it: no reason given"),
         ({"approved": "yes"}, "read-it returned no verdict: expected"),
         ({"approved": 1}, "read-it returned no verdict: expected"),
         (None, "read-it returned no verdict: expected"),
@@ -64,14 +64,14 @@ def test_repeated_reconciles_start_one_review_which_blocks_the_merge(trial: Tria
     ids=["no", "silent", "text", "number", "nothing", "list", "long"],
 )
 def test_anything_but_an_explicit_approval_blocks_the_merge(
-    trial: Trial, forge: InMemoryForge, result: Any, words: str
+    trial: Trial, forge: InMemoryForge, result: Any, prefix: str
 ) -> None:
     trial.apply(KEY, REVIEWED)
     trial.run()
     trial.finish(KEY, REVIEW, result)
     trial.run_for(3600)
     ready, message = ready_condition(trial)
-    assert (ready, message.startswith(words), len(message) <= 1000) == ("False/ReviewRejected", True, True)
+    assert (ready, message.startswith(prefix), len(message) <= 1000) == ("False/ReviewRejected", True, True)
     assert (forge.merges, len(trial.runs(KEY))) == ([], 1)
 
 
@@ -122,7 +122,7 @@ def test_spec_change_does_not_start_a_concurrent_review(trial: Trial) -> None:
     trial.apply(KEY, {**REVIEWED, "pollSeconds": 2})
     trial.run_for(60)
     assert [run.key for run in trial.runs(KEY)] == [REVIEW]
-    assert ready_condition(trial)[1] == f"waiting for {REVIEW} to end; its review"
+    assert ready_condition(trial)[1] == f"waiting for {REVIEW} to finish; review pending"
     trial.finish(KEY, REVIEW, {"approved": True})
     trial.run()
     assert [run.key for run in trial.runs(KEY)] == [REVIEW, f"review:2:{OLD}"]

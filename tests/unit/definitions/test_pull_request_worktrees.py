@@ -250,7 +250,7 @@ def test_unusable_checkout_is_reported_until_it_becomes_a_clone(story: Story, si
     other = tmp_path / "other"
     story.apply(checkout=str(other))
     assert story.ready == "False/CheckoutUnusable"
-    assert story.message == f"spec.checkout: {other} is not a usable clone: there is no such directory"
+    assert story.message == f"spec.checkout: {other} is not a usable clone: no such directory"
     (site.clone / "below").mkdir()
     story.apply(checkout=str(site.clone / "below"))
     assert story.message.startswith(f"spec.checkout: {site.clone}/below is not a usable clone: fatal: not a git")
@@ -263,7 +263,7 @@ def test_unusable_checkout_is_reported_until_it_becomes_a_clone(story: Story, si
 
 @pytest.mark.parametrize("wrong", ["site", "../site", "/srv/../site", "/", "", "/srv/a\nb"])
 def test_invalid_checkout_path_is_rejected_on_write(trial: Trial, wrong: str) -> None:
-    with pytest.raises(Invalid, match=r"spec\.checkout: expected the absolute path of a clone"):
+    with pytest.raises(Invalid, match=r"spec\.checkout: expected an absolute path to a clone"):
         trial.apply(KEY, {**SPEC, "checkout": wrong})
 
 
@@ -292,7 +292,7 @@ def test_a_clone_with_several_remotes_needs_one_called_origin(story: Story, site
     git(site.clone, "remote", "add", "fork", str(site.origin))
     story.apply()
     assert story.ready == "False/NoWorktree"
-    assert "has no remote origin to fetch refs/pull/12/head from; its remotes: fork, upstream" in story.message
+    assert "has no remote origin to fetch refs/pull/12/head from; available remotes: fork, upstream" in story.message
 
 
 def test_changing_the_checkout_recovers_from_an_unusable_clone(story: Story, site: Site, tmp_path: Path) -> None:

@@ -135,7 +135,7 @@ def test_spinning_key_is_throttled_and_reported_once() -> None:
         assert trial.run_for(600) < 30
         warnings = [event for event in trial.events("s") if event.startswith("ReconcileSpinning: ")]
         assert len(warnings) == 1
-        assert "check that reconcile settles" in warnings[0]
+        assert "check that reconcile eventually settles" in warnings[0]
 
 
 def test_settling_resets_the_immediate_requeue_count() -> None:
@@ -166,4 +166,4 @@ def test_effect_key_that_changes_on_every_reconcile_is_detected() -> None:
         trial.apply("s", {})
         trial.run_for(600)
         assert len(applied) < MAX_IMMEDIATE_REQUEUES + 30
-        assert [event for event in trial.events("s") if "the keys of its effects stay the same" in event]
+        assert [event for event in trial.events("s") if "its effect keys are stable" in event]

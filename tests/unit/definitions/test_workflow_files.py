@@ -23,7 +23,7 @@ def run_workflow(code: Callable[[WorkflowContext], Any], *, waits: bool = False)
         requests.append(message)
         return {"next": "waits" if waits else "run"}
 
-    definition = workflow("build")(lambda ctx, _given: code(ctx))
+    definition = workflow("build")(lambda ctx, _input: code(ctx))
     outcome = execute(definition, {"input": {}}, ask, Threads(), Cancellation())
     canonical(outcome).encode()
     return outcome, requests
@@ -31,14 +31,14 @@ def run_workflow(code: Callable[[WorkflowContext], Any], *, waits: bool = False)
 
 def test_duplicate_step_name_is_an_error() -> None:
     outcome, requests = run_workflow(lambda ctx: [ctx.step("same", lambda: 1), ctx.step("same", lambda: 2)])
-    assert outcome["failed"].startswith('ValueError: step "same": the name is already used in this run')
+    assert outcome["failed"].startswith('ValueError: step "same": duplicate name')
     assert [request["step"] for request in requests] == ["begin", "end"]
 
 
 @pytest.mark.parametrize("name", [5, "", "x" * 513, "a\nb", "\ud800"])
 def test_invalid_step_name_is_rejected(name: Any) -> None:
     outcome, requests = run_workflow(lambda ctx: ctx.step(name, lambda: 1))
-    assert "the name of a step: expected" in outcome["failed"]
+    assert "step name: expected" in outcome["failed"]
     assert requests == []
 
 
@@ -94,4 +94,4 @@ def test_suspended_run_stops_even_if_its_code_catches_everything() -> None:
         return "passed"
 
     outcome, requests = run_workflow(code, waits=True)
-    assert (outcome, [request["name"] for request in requests]) == ({"waits": "waits for asked"}, ["asked"])
+    assert (outcome, [request["name"] for request in requests]) == ({"waits": "waiting for asked"}, ["asked"])

@@ -61,7 +61,7 @@ def test_each_filter_alone_excludes_a_device():
     busy = a_claim("a", devices=(("b", 1000),))
     assert assigned(gpus(1, "model = x"), nodes=[node], claims=[busy]) == ["f"]
     result = assigned(gpus(2, "model = x"), nodes=[node], claims=[busy])
-    assert result == "no node fits: 1 node has 1 gpu free where model = x, 2 needed (2 free in all)"
+    assert result == "no node fits: 1 node has 1 gpu free where model = x, 2 needed (2 free in total)"
 
 
 @pytest.mark.req("PA4", "P133")
@@ -122,7 +122,7 @@ def test_topology_is_checked_even_if_all_devices_are_requested():
     node = a_gpu_node("a", 4, links={(0, 1): "NV1", (2, 3): "NV1", (0, 2): "SYS"})
     assert assigned(gpus(4), nodes=[node]) == ["gpu-00", "gpu-01", "gpu-02", "gpu-03"]
     result = assigned(gpus(4, topology="nvlink-all"), nodes=[node])
-    assert result == "no node fits: 1 node has no free set of 4 gpu joined by NVLink"
+    assert result == "no node fits: 1 node has no free set of 4 gpu connected by NVLink"
 
 
 @pytest.mark.req("P88")
@@ -169,14 +169,16 @@ def test_partitions_of_one_gpu_count_as_fully_linked():
 def test_nvlink_all_rejects_slower_links():
     linked, apart = a_gpu_node("b", 2, links="NV18"), a_gpu_node("a", 2, links="PIX")
     assert assigned(gpus(2, topology="nvlink-all"), nodes=[apart, linked]) == ["gpu-00", "gpu-01"]
-    assert "1 node has no free set of 2 gpu joined by NVLink" in assigned(gpus(2, topology="nvlink-all"), nodes=[apart])
+    assert "1 node has no free set of 2 gpu connected by NVLink" in assigned(
+        gpus(2, topology="nvlink-all"), nodes=[apart]
+    )
 
 
 def test_missing_link_information_is_named_in_the_rejection():
     result = assigned(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")])
-    assert result.endswith("has no free set of 2 gpu joined by NVLink: it reports no links between them")
+    assert result.endswith("has no free set of 2 gpu connected by NVLink: it reports no links between them")
     slow = assigned(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="SYS")])
-    assert slow.endswith("has no free set of 2 gpu joined by NVLink")
+    assert slow.endswith("has no free set of 2 gpu connected by NVLink")
 
 
 ALL = {"topology": "nvlink-all"}
@@ -197,9 +199,11 @@ def test_multiple_nvlink_requests_are_solved_together():
 def test_conflicting_nvlink_requests_are_explained():
     node = a_gpu_node("a", 4, links={(0, 1): "NV4", (0, 2): "NV4", (0, 3): "NV4"})
     result = assigned(gpus(2, **ALL), gpus(2, **ALL), nodes=[node])
-    assert result.endswith("1 node has no free set of 2 gpu joined by NVLink beside the other requested devices")
+    assert result.endswith(
+        "1 node has no free set of 2 gpu connected by NVLink in addition to the other requested devices"
+    )
     assert assigned(gpus(2, **ALL), gpus(3, **ALL), nodes=[a_gpu_node("a", 5, links=PATH)]).endswith(
-        "3 gpu joined by NVLink"
+        "3 gpu connected by NVLink"
     )
 
 
@@ -230,7 +234,7 @@ def test_unknown_link_does_not_count_as_nvlink():
     links = dict.fromkeys(combinations(range(3), 2), "NV4") | {(1, 2): "?"}
     node = a_gpu_node("a", 3, links=links)
     assert assigned(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-00", "gpu-01"]
-    assert "has no free set of 3 gpu joined by NVLink" in assigned(gpus(3, topology="nvlink-all"), nodes=[node])
+    assert "has no free set of 3 gpu connected by NVLink" in assigned(gpus(3, topology="nvlink-all"), nodes=[node])
 
 
 def score_of(ask, node):
@@ -323,9 +327,9 @@ def test_unhealthy_gpu_does_not_affect_the_others():
 def test_selector_shortage_also_reports_the_unfiltered_count():
     node = a_gpu_node("a", 4, gpuModel="H100")
     result = assigned(gpus(2, "gpuModel = H200"), nodes=[node])
-    assert result == "no node fits: 1 node has 0 gpu free where gpuModel = H200, 2 needed (4 free in all)"
+    assert result == "no node fits: 1 node has 0 gpu free where gpuModel = H200, 2 needed (4 free in total)"
     result = assigned(Ask("gpu", 1, 500, parse_devices("gpumodel = H100")), nodes=[node], claims=[holds("a", 0)])
-    assert result == "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in all)"
+    assert result == "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in total)"
     long = assigned(gpus(1, f"gpuModel in (x, {'y' * 5000})"), nodes=[node])
     assert len(long) < 300
 

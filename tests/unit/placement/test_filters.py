@@ -25,8 +25,8 @@ def rejection_reason(request, *nodes, claims=()):
         (a_request(pin="a"), a_node(), None),
         (a_request(pin="b"), a_node(), "is excluded: the job is pinned to b"),
         (a_request(), a_node(pool="spare"), "is in pool spare"),
-        (a_request(), a_node(tier="gold"), "is in tier gold, which the pool does not have"),
-        (a_request(), a_node(tier=""), "is in no tier of the pool"),
+        (a_request(), a_node(tier="gold"), "is in tier gold, which the pool does not define"),
+        (a_request(), a_node(tier=""), "is not in any tier"),
         (a_request(excluded={"b": "recovering from this node"}), a_node(), None),
         (a_request(excluded={"a": "recovering from this node"}), a_node(), "is excluded: recovering from this node"),
     ],
@@ -155,19 +155,19 @@ BESIDE_ORIGIN = {"peers": [ORIGIN]}
 @pytest.mark.parametrize(
     ("fields", "claim", "text"),
     [
-        ({"exclusive": True}, a_claim("a"), "is in use by other jobs, exclusive use needed"),
+        ({"exclusive": True}, a_claim("a"), "is in use by other jobs, but exclusive use is required"),
         ({"exclusive": True, "together": [ORIGIN]}, a_claim("a", ORIGIN), None),
         ({}, a_claim("a", "solo/primary/x", exclusive=True), "is used exclusively by solo/primary/x"),
         ({"together": ["ch/primary/solo"]}, a_claim("a", "ch/primary/solo", exclusive=True), None),
         ({"separate": [ORIGIN]}, a_claim("a", ORIGIN), f"is excluded: the job must avoid {ORIGIN}"),
         ({"separate": [ORIGIN]}, a_claim("a", "ch/backup/origin"), None),
-        ({"together": [ORIGIN]}, a_claim("b", ORIGIN), f"is excluded: the job must join {ORIGIN} on b"),
+        ({"together": [ORIGIN]}, a_claim("b", ORIGIN), f"is excluded: the job must run with {ORIGIN} on b"),
         ({"together": [ORIGIN]}, a_claim("a", ORIGIN), None),
         ({"together": [ORIGIN]}, a_claim("b", "ch/backup/origin"), None),
         (
             {"same_zone": "hard", **BESIDE_ORIGIN},
             a_claim("b", ORIGIN),
-            f"is excluded: the job must join {ORIGIN} in zone z-b",
+            f"is excluded: the job must run with {ORIGIN} in zone z-b",
         ),
         ({"same_zone": "hard", **BESIDE_ORIGIN}, a_claim("a", ORIGIN), None),
         ({"same_zone": "soft", **BESIDE_ORIGIN}, a_claim("b", ORIGIN), None),
@@ -186,7 +186,7 @@ def test_a_migrating_peer_counts_on_both_nodes_and_in_both_zones():
         rejection_reason(beside, a_node(name), *(a_node(n) for n in "abc" if n != name), claims=moving)
         for name in "abc"
     ]
-    assert reasons == [None, None, "is excluded: the job must join ch/primary/origin on a"]
+    assert reasons == [None, None, "is excluded: the job must run with ch/primary/origin on a"]
 
 
 FAILS_EVERY_FILTER = a_request(
@@ -206,16 +206,16 @@ FAILS_EVERY_FILTER = a_request(
 ALL_REJECTIONS = (
     ("pin", "is excluded: the job is pinned to elsewhere"),
     ("pool", "is in pool main"),
-    ("tier", "is in tier gold, which the pool does not have"),
+    ("tier", "is in tier gold, which the pool does not define"),
     ("excluded", "is excluded: recovering from this node"),
     ("schedulable", "is not ready"),
     ("labels", "lacks label gpu"),
     ("fits", "has 3 vcpu free, 9 needed"),
     ("ports", "has port 80/tcp in use"),
-    ("exclusive", "is in use by other jobs, exclusive use needed"),
+    ("exclusive", "is in use by other jobs, but exclusive use is required"),
     ("separate", "is excluded: the job must avoid ch/primary/x"),
-    ("together", "is excluded: the job must join ch/primary/y on b"),
-    ("zone", "is excluded: the job must join ch/primary/y in zone z-b"),
+    ("together", "is excluded: the job must run with ch/primary/y on b"),
+    ("zone", "is excluded: the job must run with ch/primary/y in zone z-b"),
 )
 
 

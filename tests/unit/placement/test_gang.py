@@ -41,7 +41,7 @@ def test_members_stay_as_close_as_possible_if_no_domain_fits_them_all() -> None:
 @pytest.mark.req("P133")
 def test_one_unschedulable_member_makes_the_gang_unschedulable() -> None:
     fleet = a_fleet(fabric("a", "x"), fabric("b", "x"))
-    reason = "2 of 3 members have a place; for the next: no node fits: 2 nodes have 0 gpu free, 8 needed"
+    reason = "2 of 3 members fit; for the next member, no node fits: 2 nodes have 0 gpu free, 8 needed"
     assert placed(fleet, 3, gpus(8)) == (reason, None)
 
 

@@ -89,7 +89,10 @@ def test_a_shape_must_have_the_required_labels():
 def test_a_tier_at_max_nodes_falls_through_to_the_next():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), *in_tier("reserved", "b", has=1, booted=False))
     result = plan(a_request(ask=2), fleet, CLOUD)
-    assert (result.answer, result.tiers[0].no_machine) == (Provision("on-demand", LARGE), "it has 2 of at most 2 nodes")
+    assert (result.answer, result.tiers[0].no_machine) == (
+        Provision("on-demand", LARGE),
+        "it is at its node limit (2 of 2)",
+    )
 
 
 @pytest.mark.req("F171")
@@ -112,7 +115,10 @@ def test_a_new_instance_wins_over_a_node_in_a_later_tier():
 def test_an_elastic_tier_reports_that_provisioning_is_disabled():
     policy = replace(CLOUD, provisioning=False)
     result = plan(a_request(), a_fleet(*in_tier("on-demand", "a")), policy)
-    assert (result.answer, result.tiers[0].no_machine) == (Placed("a", "on-demand"), "the server cannot start machines")
+    assert (result.answer, result.tiers[0].no_machine) == (
+        Placed("a", "on-demand"),
+        "the server cannot launch instances",
+    )
     assert outcome_of(a_request(), a_fleet(), policy) == Unschedulable("the pool has no nodes")
 
 
@@ -121,7 +127,7 @@ def test_each_tier_reports_why_it_launches_no_instance():
     result = plan(a_request(ask=6), fleet, CLOUD)
     xlarge = "an empty m5.xlarge has 4 vcpu free, 6 needed"
     assert [tier.no_machine for tier in result.tiers] == [
-        f"it has 2 of at most 2 nodes; an empty m5.large has 2 vcpu free, 6 needed; {xlarge}",
+        f"it is at its node limit (2 of 2); an empty m5.large has 2 vcpu free, 6 needed; {xlarge}",
         f"{xlarge}; an empty g4dn.xlarge has 4 vcpu free, 6 needed",
     ]
     assert plan(a_request(ask=6), a_fleet(a_node("a")), ONE_TIER).tiers[0].no_machine == "fixed"
@@ -131,7 +137,7 @@ def test_a_job_that_must_join_its_group_launches_no_instance():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), claims=[a_claim("a", "ch/primary/origin")])
     result = plan(a_request(ask=1, together=["ch/primary/origin"]), fleet, CLOUD)
     assert result.answer == Unschedulable("no node fits: 1 node has 0 vcpu free, 1 needed")
-    assert result.tiers[0].no_machine == "the job must join ch/primary/origin on a"
+    assert result.tiers[0].no_machine == "the job must run with ch/primary/origin on a"
 
 
 def test_a_hard_zone_rule_restricts_the_launch_zones():
@@ -142,12 +148,12 @@ def test_a_hard_zone_rule_restricts_the_launch_zones():
     assert outcome_of(beside, fleet, policy) == Provision("on-demand", LARGE, ("z2",))
     elsewhere = PoolPolicy(tiers=(replace(tier, zones=("z1",)),), provisioning=True)
     no_machine = plan(beside, fleet, elsewhere).tiers[0].no_machine
-    assert no_machine == "none of its zones has the jobs that this one must join"
+    assert no_machine == "the job must run in the same zone as its peers, and the tier does not cover that zone"
 
 
 def test_a_node_in_an_unknown_tier_is_rejected_with_the_tier_name():
     assert outcome_of(a_request(), a_fleet(a_node("a", tier="gold"))) == Unschedulable(
-        "no node fits: 1 node is in tier gold, which the pool does not have"
+        "no node fits: 1 node is in tier gold, which the pool does not define"
     )
 
 
@@ -206,9 +212,9 @@ def test_a_new_instance_wins_over_a_node_of_its_tier_that_breaks_more_rules():
 @pytest.mark.parametrize(
     ("by_price", "closed", "large_price", "expected"),
     [
-        (True, "sold out", 0.3, ("on-demand", "m5.large")),
-        (True, "sold out", 0.08, ("spot", "m5.xlarge")),
-        (False, "sold out", 0.3, ("spot", "m5.xlarge")),
+        (True, "insufficient capacity", 0.3, ("on-demand", "m5.large")),
+        (True, "insufficient capacity", 0.08, ("spot", "m5.xlarge")),
+        (False, "insufficient capacity", 0.3, ("spot", "m5.xlarge")),
         (True, "", 0.3, ("spot", "m5.large")),
     ],
 )

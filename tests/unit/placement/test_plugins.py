@@ -99,7 +99,7 @@ def test_a_plugin_filter_sees_only_nodes_that_pass_the_built_in_filters():
     result = plan(a_request(), fleet, policy_with(filtering(rule)))
     assert sorted(set(visited)) == ["a", "c"]
     assert [(rejection.node, rejection.text) for rejection in result.rejections] == [
-        ("a", "is refused by f: rack r13"),
+        ("a", "is rejected by f: rack r13"),
         ("b", "is cordoned"),
     ]
 
@@ -117,27 +117,27 @@ def test_indexed_and_full_placement_agree_under_a_plugin_filter():
     ("rule", "reason"),
     [
         (raises, "failed: ValueError: no such rack"),
-        (loops, "did not come to an end"),
-        (swallows, "did not come to an end"),
-        (hides, "did not come to an end"),
+        (loops, "exceeded the step limit"),
+        (swallows, "exceeded the step limit"),
+        (hides, "exceeded the step limit"),
         (lambda request, node: sys.exit(3), "failed: SystemExit: 3"),
         (lambda request, node: throws(KeyboardInterrupt()), "failed: KeyboardInterrupt"),
         (lambda request, node: throws(GeneratorExit()), "failed: GeneratorExit"),
-        (raises_unprintable, "failed, and does not say of what"),
-        (lambda request, node: Unspeakable(), "answered something of type Unspeakable, neither None nor a reason"),
-        (lambda request, node: (item for item in ()), "answered something of type generator, neither"),
-        (lambda request, node: 10**400, "answered something of type int, neither None nor a reason"),
+        (raises_unprintable, "failed with an unprintable exception"),
+        (lambda request, node: Unspeakable(), "returned a value of type Unspeakable, expected None or a reason"),
+        (lambda request, node: (item for item in ()), "returned a value of type generator, expected"),
+        (lambda request, node: 10**400, "returned a value of type int, expected None or a reason"),
         (lambda request, node: "bad \ud800\n\x1b[31mred", r"bad \ud800\n\x1b[31mred"),
         (lambda request, node: f"{object()} is in the way", "<object object> is in the way"),
-        (lambda request, node: 5, "answered 5, neither None nor a reason"),
-        (lambda request, node: "", "answered '', neither None nor a reason"),
+        (lambda request, node: 5, "returned 5, expected None or a reason"),
+        (lambda request, node: "", "returned '', expected None or a reason"),
         (lambda: None, "failed: TypeError"),
     ],
 )
 def test_a_misbehaving_filter_rejects_the_node_with_a_reason(rule, reason):
     result = plan(a_request(), FLEET, policy_with(filtering(rule)))
     assert not result.placed
-    assert all(rejection.text.startswith(f"is refused by f: {reason}") for rejection in result.rejections)
+    assert all(rejection.text.startswith(f"is rejected by f: {reason}") for rejection in result.rejections)
 
 
 def throws(error):
@@ -146,7 +146,7 @@ def throws(error):
 
 def test_a_long_reason_is_truncated():
     result = plan(a_request(), FLEET, policy_with(filtering(lambda request, node: "x" * 3_000_000)))
-    assert [rejection.text for rejection in result.rejections] == ["is refused by f: " + "x" * 299 + "…"] * 3
+    assert [rejection.text for rejection in result.rejections] == ["is rejected by f: " + "x" * 299 + "…"] * 3
 
 
 def test_a_str_subclass_is_read_as_a_plain_string():
@@ -157,7 +157,7 @@ def test_a_str_subclass_is_read_as_a_plain_string():
             raise RuntimeError("not to be measured")
 
     result = plan(a_request(), FLEET, policy_with(filtering(lambda request, node: Word("no"))))
-    assert {rejection.text for rejection in result.rejections} == {"is refused by f: no"}
+    assert {rejection.text for rejection in result.rejections} == {"is rejected by f: no"}
 
 
 @pytest.mark.parametrize(
@@ -197,12 +197,16 @@ def test_a_rule_cannot_mutate_its_arguments(change):
 
 @pytest.mark.parametrize(
     ("rule", "reason"),
-    [(raises, "failed: ValueError"), (loops, "did not come to an end"), (lambda r, n: "high", "scored 'high'")],
+    [
+        (raises, "failed: ValueError"),
+        (loops, "exceeded the step limit"),
+        (lambda r, n: "high", "returned 'high', expected a number"),
+    ],
 )
 def test_a_misbehaving_scorer_rejects_the_node_with_a_reason(rule, reason):
     result = plan(a_request(), FLEET, policy_with(scoring(lambda r, n: rule(r, n) if n.name == "a" else 1)))
     assert [
-        (rejection.node, rejection.text.startswith(f"is refused by s: {reason}")) for rejection in result.rejections
+        (rejection.node, rejection.text.startswith(f"is rejected by s: {reason}")) for rejection in result.rejections
     ] == [("a", True)]
     assert result.answer.node == "b"
 
@@ -293,7 +297,7 @@ def test_an_invalid_pick_rejects_the_node(rule):
     fleet = a_fleet(a_gpu_node("a", 4))
     result = plan(a_request(devices=(gpus(2),)), fleet, policy_with(picking(rule)))
     assert [rejection.text for rejection in result.rejections] == [
-        "is refused by the picker for gpu: returned no valid set"
+        "is rejected by the picker for gpu: returned an invalid selection"
     ]
 
 
@@ -302,7 +306,7 @@ def test_picked_devices_must_satisfy_the_topology():
     fleet = a_fleet(a_gpu_node("a", 3, links={(0, 1): "NV4", (1, 2): "PIX", (0, 2): "PIX"}))
     policy = policy_with(picking(lambda r, n, able, wanted: ["gpu-01", "gpu-02"]))
     result = plan(a_request(devices=(gpus(2, topology="nvlink-all"),)), fleet, policy)
-    assert [rejection.text for rejection in result.rejections] == ["has no free set of 2 gpu joined by NVLink"]
+    assert [rejection.text for rejection in result.rejections] == ["has no free set of 2 gpu connected by NVLink"]
 
 
 def test_a_picker_is_offered_only_free_devices():
@@ -346,4 +350,4 @@ def test_each_rule_is_called_once_per_node_per_plan():
 
 def test_a_trace_includes_plugin_rejections():
     result = trace(a_request(), FLEET, policy_with(filtering(lambda r, n: "no" if n.name == "b" else None)))
-    assert {node.node: node.refusals for node in result.nodes} == {"a": (), "b": ("is refused by f: no",), "c": ()}
+    assert {node.node: node.refusals for node in result.nodes} == {"a": (), "b": ("is rejected by f: no",), "c": ()}

@@ -30,7 +30,7 @@ def test_the_ultra_hd_example():
     )
     request = a_request("ultra-hd/primary/encode", 6, pool="local", labels={"rmctl/cap.nvenc": "*"})
     assert would_fit(request, fleet, ONE_TIER) == (
-        Suggestion("the job asked for 2.5 vcpu (it would run on node-c)", "rmctl edit bundle/ultra-hd"),
+        Suggestion("the job requested 2.5 vcpu (it would run on node-c)", "rmctl edit bundle/ultra-hd"),
         Suggestion(
             "a node with 8 vcpu and nvenc joined pool local",
             "rmctl node join node-d --capacity 8 --capability nvenc --pool local",
@@ -42,7 +42,7 @@ def test_suggests_editing_an_oversized_node_service():
     fleet = a_fleet(a_node("m1", has=2), a_node("m2", has=8))
     request = a_request("fat/primary/m1", 6, pin="m1", service=True)
     assert would_fit(request, fleet, ONE_TIER) == (
-        Suggestion("the job asked for 2 vcpu (it would run on m1)", "rmctl edit node-service/fat"),
+        Suggestion("the job requested 2 vcpu (it would run on m1)", "rmctl edit node-service/fat"),
     )
 
 
@@ -60,31 +60,31 @@ def test_suggests_the_largest_request_that_fits():
     fleet = a_fleet(a_node("a", vcpu(3, 0, 64)), a_node("b", vcpu(2, 0, 512)))
     assert (
         texts(a_request(ask=vcpu(4, 0, 512)), fleet)[0]
-        == "the job asked for 3 vcpu and 64 MiB of memory (it would run on a)"
+        == "the job requested 3 vcpu and 64 MiB of memory (it would run on a)"
     )
 
 
 def test_suggests_a_smaller_request_for_the_whole_group():
     request = a_request(ask=1, room=vcpu(6), together=["ch/primary/origin"])
-    assert texts(request, a_fleet(a_node("a")))[0] == "its group asked for 4 vcpu (it would run on a)"
+    assert texts(request, a_fleet(a_node("a")))[0] == "its group requested 4 vcpu (it would run on a)"
 
 
 def test_does_not_suggest_a_zero_request():
     fleet = a_fleet(a_node("a", 1), claims=[a_claim("a", ask=1)])
-    assert not any("asked for" in text for text in texts(a_request(ask=1), fleet))
+    assert not any("requested" in text for text in texts(a_request(ask=1), fleet))
 
 
 def test_suggests_removing_the_smallest_job_that_frees_enough_capacity():
     claims = [a_claim("a", "big/primary/x", 2), a_claim("a", "small/primary/x", 1)]
-    assert texts(a_request(ask=2), a_fleet(a_node("a"), claims=claims))[1] == "small/primary/x left a"
+    assert texts(a_request(ask=2), a_fleet(a_node("a"), claims=claims))[1] == "small/primary/x was removed from a"
 
 
 def test_suggests_ways_to_resolve_a_port_conflict():
     fleet = a_fleet(a_node("a"), claims=[a_claim("a", "hello/primary/web", ports=("8101/tcp",))])
     assert would_fit(a_request(ports=("8101/tcp",)), fleet, ONE_TIER) == (
-        Suggestion("hello/primary/web left a (it holds 8101/tcp)"),
+        Suggestion("hello/primary/web was removed from a (it holds 8101/tcp)"),
         Suggestion(
-            f"a node with 1 vcpu joined pool {POOL} with an address of its own",
+            f"a node with 1 vcpu joined pool {POOL} with its own address",
             f"rmctl node join a-1 --capacity 1 --pool {POOL} --address ADDRESS",
         ),
         Suggestion("the job did not need port 8101/tcp (it would run on a)", EDIT),
@@ -98,7 +98,7 @@ def test_suggests_ways_to_resolve_a_port_conflict():
         (
             a_request(separate=["ch/primary/x"]),
             a_claim("a", "ch/primary/x"),
-            "it need not keep apart from ch/primary/x (it would run on a)",
+            "it could share a node with ch/primary/x (it would run on a)",
         ),
         (a_request(pin="b"), a_claim("a"), "it was not pinned to b (it would run on a)"),
         (a_request(labels={"disk": "ssd"}), a_claim("a"), "the job did not need disk=ssd (it would run on a)"),
@@ -116,7 +116,7 @@ def test_suggests_relaxing_a_hard_zone_rule():
 
 def test_suggests_using_a_reserved_spare():
     fleet = a_fleet(a_node("a", spare=Spare(("vod",), exclusive=True)))
-    assert "it could take a reserved spare (it would run on a)" in texts(a_request(), fleet)
+    assert "it could use a reserved spare (it would run on a)" in texts(a_request(), fleet)
 
 
 def test_a_suggested_node_has_the_required_zone_and_labels():
@@ -134,12 +134,12 @@ def test_suggests_expanding_an_elastic_tier():
     tier = TierPolicy(name="on-demand", kind="aws", elastic=True, shapes=(small,))
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
     assert would_fit(a_request(ask=6), a_fleet(), policy) == (
-        Suggestion("the job asked for 4 vcpu (it would run on a new m5.xlarge in on-demand)", EDIT),
+        Suggestion("the job requested 4 vcpu (it would run on a new m5.xlarge in on-demand)", EDIT),
         Suggestion("tier on-demand offered 6 vcpu or more", f"rmctl edit pool/{POOL}"),
     )
     capped = replace(policy, tiers=(replace(tier, max_nodes=1),))
     full = a_fleet(a_node("a", 2, tier="on-demand"), claims=[a_claim("a", ask=2)])
-    assert "tier on-demand could have 2 nodes" in texts(a_request(ask=2), full, capped)
+    assert "tier on-demand allowed 2 nodes" in texts(a_request(ask=2), full, capped)
 
 
 def test_an_archived_pool_gets_no_suggestions():
@@ -173,16 +173,16 @@ def test_computing_suggestions_does_not_modify_the_fleet():
 
 def test_a_node_short_of_an_unrequested_resource_is_still_a_candidate():
     fleet = a_fleet(a_node("a", vcpu(4, 0, 0)), claims=[a_claim("a", ask=vcpu(1, 0, 64))])
-    assert texts(a_request(ask=4), fleet)[0] == "the job asked for 3 vcpu (it would run on a)"
+    assert texts(a_request(ask=4), fleet)[0] == "the job requested 3 vcpu (it would run on a)"
 
 
 def test_suggests_fewer_devices_or_a_looser_topology():
     fleet = a_fleet(a_gpu_node("a", 4, links="PHB"))
-    assert texts(a_request(devices=(gpus(6),)), fleet)[0] == "the job asked for 4 gpu (it would run on a)"
+    assert texts(a_request(devices=(gpus(6),)), fleet)[0] == "the job requested 4 gpu (it would run on a)"
     apart = texts(a_request(devices=(gpus(2, topology="nvlink-all"),)), fleet)
     assert apart == [
-        "the job asked for 1 gpu (it would run on a)",
-        "its 2 gpu need not be joined by NVLink (it would run on a)",
+        "the job requested 1 gpu (it would run on a)",
+        "its 2 gpu did not need to be connected by NVLink (it would run on a)",
     ]
     assert texts(a_request(devices=(gpus(2),)), a_fleet(a_node("a"))) == []
 
@@ -199,7 +199,7 @@ def test_a_conflicting_reservation_is_named_with_its_start_time():
     night = a_claim("a", "night", ask=1, reservation="r", start=200.0, end=300.0)
     request = a_request(ask=4, start=100.0)
     suggestions = would_fit(request, a_fleet(a_node("a"), claims=[night]), ONE_TIER)
-    text = "reservation night did not hold a from 1970-01-01T00:03:20Z on"
+    text = "reservation night did not hold a from 1970-01-01T00:03:20Z"
     assert Suggestion(text, "rmctl delete reservation/night") in suggestions
     started = a_fleet(a_node("a"), claims=[night._replace(start=50.0)])
     assert Suggestion("reservation night did not hold a", "rmctl delete reservation/night") in would_fit(

@@ -50,14 +50,16 @@ def test_a_pool_without_nodes():
 
 @pytest.mark.req("PA21", "PD13")
 def test_a_node_that_lost_a_race_shows_with_its_reason():
-    lost = a_request(excluded={"a": "a has not enough free vcpu"})
-    assert message_for(lost, a_fleet(a_node("a"))) == "no node fits: 1 node is excluded: a has not enough free vcpu"
+    lost = a_request(excluded={"a": "a does not have enough free vcpu"})
+    assert (
+        message_for(lost, a_fleet(a_node("a"))) == "no node fits: 1 node is excluded: a does not have enough free vcpu"
+    )
 
 
 def test_the_last_reason_is_reported_after_too_many_conflicts():
     assert (
-        after_lost_races(3, "a has not enough free vcpu")
-        == "Unschedulable after 3 conflicting attempts: a has not enough free vcpu"
+        after_lost_races(3, "a does not have enough free vcpu")
+        == "Unschedulable after 3 conflicting attempts: a does not have enough free vcpu"
     )
 
 

@@ -31,10 +31,10 @@ def test_the_replica_count_is_derived_from_the_policy_and_cannot_be_set() -> Non
 
 @pytest.mark.req("F58", "F65", "F66", "F421")
 @pytest.mark.parametrize(
-    ("given", "mode"), [({}, "auto"), ({"startMode": "auto"}, "auto"), ({"startMode": "manual"}, "manual")]
+    ("fields", "mode"), [({}, "auto"), ({"startMode": "auto"}, "auto"), ({"startMode": "manual"}, "manual")]
 )
-def test_the_start_mode_defaults_to_auto(given: dict[str, str], mode: str) -> None:
-    entry = spec(a_job_entry(**given)).jobs[0]
+def test_the_start_mode_defaults_to_auto(fields: dict[str, str], mode: str) -> None:
+    entry = spec(a_job_entry(**fields)).jobs[0]
     assert entry.start_mode == mode
     written = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
     assert spec(written).jobs[0] == entry
@@ -56,14 +56,14 @@ def test_an_unknown_failure_policy_is_rejected_with_the_valid_choices() -> None:
 
 @pytest.mark.req("F97", "F353")
 def test_single_use_needs_exclusive() -> None:
-    assert "singleUse: needs exclusive: true" in problem(a_job_entry(singleUse=True)).replace("spec.jobs[0].", "")
+    assert "singleUse: requires exclusive: true" in problem(a_job_entry(singleUse=True)).replace("spec.jobs[0].", "")
     assert spec(a_job_entry(singleUse=True, exclusive=True)).jobs[0].single_use
 
 
 @pytest.mark.req("F116", "F117")
-@pytest.mark.parametrize(("given", "rule"), [({}, "avoidSpare"), ({"onLaunch": "allowSpare"}, "allowSpare")])
-def test_the_launch_rule_avoids_spares_by_default(given: dict[str, str], rule: str) -> None:
-    assert spec(**given).on_launch == rule
+@pytest.mark.parametrize(("fields", "rule"), [({}, "avoidSpare"), ({"onLaunch": "allowSpare"}, "allowSpare")])
+def test_the_launch_rule_avoids_spares_by_default(fields: dict[str, str], rule: str) -> None:
+    assert spec(**fields).on_launch == rule
 
 
 @pytest.mark.req("F116")
@@ -73,32 +73,32 @@ def test_an_unknown_launch_rule_is_rejected() -> None:
 
 @pytest.mark.req("F351", "F355")
 def test_names_are_unique_and_rules_name_jobs_that_exist() -> None:
-    assert 'jobName "a" is used twice' in problem(a_job_entry("a"), a_job_entry("a"))
-    assert 'no job "gone" in this bundle' in problem(a_job_entry("a", coLocateWith=["gone"]))
+    assert 'duplicate jobName "a"' in problem(a_job_entry("a"), a_job_entry("a"))
+    assert 'job "gone" not found in this bundle' in problem(a_job_entry("a", coLocateWith=["gone"]))
 
 
 @pytest.mark.parametrize(
-    ("needs", "said"),
+    ("needs", "message"),
     [
         ({"requiredCapabilities": [""]}, "requiredCapabilities[0]: expected lower-case letters"),
         ({"requiredCapabilities": ["a b"]}, "requiredCapabilities[0]: expected lower-case letters"),
         ({"requiredGpuModel": "", "requiredGpuCapacity": 0.5}, "requiredGpuModel: must not be empty"),
-        ({"requiredGpuModel": "H100"}, "requiredGpuModel: goes with requiredGpuCapacity, or with the capability"),
+        ({"requiredGpuModel": "H100"}, "requiredGpuModel: requires requiredGpuCapacity or the capability"),
         ({"requiredMemoryMiB": 2**63 - 1}, "requiredMemoryMiB: must be <= 1073741824"),
         ({"requiredCores": 2**40}, "requiredCores: must be <= 100000"),
     ],
 )
-def test_unsatisfiable_requirements_are_rejected(needs: dict[str, Any], said: str) -> None:
+def test_unsatisfiable_requirements_are_rejected(needs: dict[str, Any], message: str) -> None:
     with pytest.raises(Invalid) as caught:
         parse(Requirements, {"requiredCapacity": 1, "onRuntimeFailure": "drop", **needs})
-    assert said in "; ".join(f"{error.path}: {error.message}" for error in caught.value.errors)
+    assert message in "; ".join(f"{error.path}: {error.message}" for error in caught.value.errors)
 
 
-OUT_OF_RANGE = "must lie between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
+OUT_OF_RANGE = "must be between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "message"),
     [
         ("9999-12-31T23:59:59-10:00", OUT_OF_RANGE),
         ("0001-01-01T00:00:00+10:00", OUT_OF_RANGE),
@@ -109,12 +109,12 @@ OUT_OF_RANGE = "must lie between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
         ("2026-01-31", "expected an RFC 3339 time with an offset, such as 2026-01-31T12:00:00Z"),
     ],
 )
-def test_a_timestamp_must_be_an_rfc_3339_string_in_range(value: Any, said: str) -> None:
-    assert problem(startDateTime=value) == f"spec.startDateTime: {said}"
+def test_a_timestamp_must_be_an_rfc_3339_string_in_range(value: Any, message: str) -> None:
+    assert problem(startDateTime=value) == f"spec.startDateTime: {message}"
     reserved = {"pool": "p", "devices": [{"class": "gpu", "count": 1}]}
     with pytest.raises(Invalid) as caught:
         parse(ReservationSpec, {**reserved, "end": value})
-    assert [error.message for error in caught.value.errors] == [said]
+    assert [error.message for error in caught.value.errors] == [message]
 
 
 @pytest.mark.parametrize(

@@ -26,17 +26,23 @@ OCI = {"kind": "oci", "prices": {"m6i.large": 1}, "machine": {"image": "i"}}
         ({"prices": {"m6i.*": 1}}, 'prices: expected the name of an instance type, got the pattern "m6i.*"'),
         (
             {**OCI, "prices": {}},
-            "prices: required with instanceTypes on oci, which reports no prices: a type without one is never launched",
+            (
+                "prices: required with instanceTypes on oci, which does not report prices: "
+                "unpriced types are never launched"
+            ),
         ),
         (
             {"scaleOut": "fixed", "machine": None},
-            "instanceTypes: only for elastic tiers: a fixed tier launches nothing",
+            "instanceTypes: only allowed for elastic tiers; a fixed tier does not launch instances",
         ),
         (
             {"machine": {**STOCK, "stockImage": "debian"}},
-            'machine.stockImage: "debian" is not a stock image of aws: debian-12, debian-13, ubuntu-24.04',
+            'machine.stockImage: "debian" is not a stock image on aws; use one of debian-12, debian-13, ubuntu-24.04',
         ),
-        ({**OCI, "machine": STOCK}, 'machine.stockImage: "debian-12" is not a stock image of oci: ubuntu-24.04'),
+        (
+            {**OCI, "machine": STOCK},
+            'machine.stockImage: "debian-12" is not a stock image on oci; use one of ubuntu-24.04',
+        ),
         (
             {"machine": {**STOCK, "image": "ami-1"}},
             'machine.stockImage: "debian-12" cannot be combined with machine.image; remove one of them',

@@ -65,32 +65,32 @@ def test_a_rare_run_time_is_found_across_many_dst_transitions() -> None:
 @pytest.mark.parametrize(
     ("cron", "problem"),
     [
-        ("60 3 * * *", 'minute "60" is not allowed: 0 to 59'),
-        ("0 25 * * *", 'hour "25" is not allowed: 0 to 23'),
-        ("0 22-2 * * *", 'hour "22-2" is not allowed: 0 to 23'),
-        ("0 3 0 * *", 'day "0" is not allowed: 1 to 31'),
-        ("0 3 * 13 *", 'month "13" is not allowed: 1 to 12 or jan to dec'),
-        ("0 3 * * 8", 'weekday "8" is not allowed: 0 to 7 or sun to sat'),
+        ("60 3 * * *", 'minute "60" is invalid: expected 0 to 59'),
+        ("0 25 * * *", 'hour "25" is invalid: expected 0 to 23'),
+        ("0 22-2 * * *", 'hour "22-2" is invalid: expected 0 to 23'),
+        ("0 3 0 * *", 'day "0" is invalid: expected 1 to 31'),
+        ("0 3 * 13 *", 'month "13" is invalid: expected 1 to 12 or jan to dec'),
+        ("0 3 * * 8", 'weekday "8" is invalid: expected 0 to 7 or sun to sat'),
     ],
 )
 def test_an_invalid_field_is_reported_with_its_allowed_values(cron: str, problem: str) -> None:
-    with pytest.raises(ValueError, match="is not a cron schedule") as caught:
+    with pytest.raises(ValueError, match="is not a valid cron schedule") as caught:
         check_cron(cron)
-    forms = ", also as lists (1,3), rising ranges (1-3) and steps (*/3)"
-    assert str(caught.value) == f'"{cron}" is not a cron schedule: {problem}{forms}'
+    forms = "; lists (1,3), ascending ranges (1-3) and steps (*/3) are allowed"
+    assert str(caught.value) == f'"{cron}" is not a valid cron schedule: {problem}{forms}'
 
 
 @pytest.mark.parametrize(
     ("cron", "problem"),
     [
-        ("@daily", 'write "0 0 * * *"'),
-        ("@Hourly", 'write "0 * * * *"'),
+        ("@daily", 'use "0 0 * * *" instead'),
+        ("@Hourly", 'use "0 * * * *" instead'),
         ("@reboot", "expected five fields: minute, hour, day, month, weekday"),
         ("0 0 3 * * *", "expected five fields: minute, hour, day, month, weekday"),
-        ("0 0 31 2 *", "no date has this day, month and weekday"),
+        ("0 0 31 2 *", "no date matches this day, month and weekday"),
     ],
 )
 def test_an_invalid_schedule_is_rejected_with_a_hint(cron: str, problem: str) -> None:
-    with pytest.raises(ValueError, match="is not a cron schedule") as caught:
+    with pytest.raises(ValueError, match="is not a valid cron schedule") as caught:
         check_cron(cron)
-    assert str(caught.value) == f'"{cron}" is not a cron schedule: {problem}'
+    assert str(caught.value) == f'"{cron}" is not a valid cron schedule: {problem}'

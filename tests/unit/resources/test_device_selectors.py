@@ -144,9 +144,9 @@ def test_a_key_starts_with_a_letter():
     for key in ("a", "A9", "gpu.product", "rack_1/row-2"):
         assert parse_devices(key).expressions[0].key == key
     for key in ("9a", ".a", "_a", "a$", "ä", "a" * 318):
-        with pytest.raises(SelectorError, match="is not a key: use a letter, then letters, digits"):
+        with pytest.raises(SelectorError, match="is not a valid key: expected a letter followed by letters, digits"):
             parse_devices(key)
-        with pytest.raises(ValueError, match="is not a key"):
+        with pytest.raises(ValueError, match="is not a valid key"):
             an_expression(key, "Exists")
 
 

@@ -14,7 +14,7 @@ from rmctl.resources.substitution import with_values
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_bundle, a_job_entry
 
-SOURCE = "expected text, or an object with text, with from, or with secret and key"
+SOURCE = "expected a string, or an object with one of text, from, or secret and key"
 
 
 def validation_error(files: Any, **fields: Any) -> str:
@@ -27,19 +27,19 @@ def validation_error(files: Any, **fields: Any) -> str:
 @pytest.mark.parametrize(
     ("path", "problem"),
     [
-        ("../x", 'must lead to a file inside the job directory, without ".." and control characters'),
-        ("a/../../x", 'must lead to a file inside the job directory, without ".." and control characters'),
-        ("~/x", 'must lead to a file inside the job directory, without ".." and control characters'),
-        ("", 'must lead to a file inside the job directory, without ".." and control characters'),
-        ("./a", "write a"),
-        ("a//b", "write a/b"),
-        ("//a", "write /a"),
-        ("a/", "write a"),
+        ("../x", 'must be a file inside the job directory, without ".." or control characters'),
+        ("a/../../x", 'must be a file inside the job directory, without ".." or control characters'),
+        ("~/x", 'must be a file inside the job directory, without ".." or control characters'),
+        ("", 'must be a file inside the job directory, without ".." or control characters'),
+        ("./a", "must be a"),
+        ("a//b", "must be a/b"),
+        ("//a", "must be /a"),
+        ("a/", "must be a"),
         (".", "is a directory"),
         ("/", "is a directory"),
         ("/etc/a:b", "must not contain a colon"),
-        ("/rmctl/conf/a", "is in the job directory: write conf/a"),
-        ("a" * 256, "is too long: at most 1024 bytes, and 255 for each name in it"),
+        ("/rmctl/conf/a", "is in the job directory: use conf/a"),
+        ("a" * 256, "is too long: the limit is 1024 bytes, and 255 per path component"),
     ],
 )
 def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -> None:
@@ -54,15 +54,15 @@ def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -
         (None, "", f"{SOURCE}; got null"),
         ({}, "", SOURCE),
         ({"text": "a", "secret": "s", "key": "k"}, "", SOURCE),
-        ({"secret": "s"}, "", "secret and key belong together"),
+        ({"secret": "s"}, "", "secret and key must be set together"),
         (
             {"secret": "s", "key": "k", "fill": True},
             ".fill",
-            "goes with text; the value of a secret is written as it is",
+            "requires text; secret values are written verbatim",
         ),
         ({"from": "./a"}, ".from", "only `rmctl apply`, `diff` and `plan` read files; send text instead"),
-        ({"text": 5}, ".text", "expected text, got 5; put it in quotes"),
-        ("a\0b", "", "is not text: it contains a null character"),
+        ({"text": 5}, ".text", "expected a string, got 5; put it in quotes"),
+        ("a\0b", "", "must not contain a null character"),
     ],
 )
 def test_a_file_has_one_source(source: Any, field: str, problem: str) -> None:
@@ -75,11 +75,17 @@ def test_a_misspelled_file_field_gets_a_suggestion() -> None:
 
 
 def test_a_path_cannot_be_both_a_file_and_a_directory() -> None:
-    assert validation_error({"a/b": "", "a": ""}) == 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
+    assert (
+        validation_error({"a/b": "", "a": ""})
+        == 'spec.jobs[0].files: "a" cannot be both a file and a parent directory of "a/b"'
+    )
 
 
 def test_a_job_has_at_most_64_files() -> None:
-    assert validation_error({str(number): "" for number in range(65)}) == "spec.jobs[0].files: at most 64, got 65"
+    assert (
+        validation_error({str(number): "" for number in range(65)})
+        == "spec.jobs[0].files: must have at most 64 files, got 65"
+    )
 
 
 def test_all_files_in_a_bundle_count_against_its_size_limit() -> None:
@@ -88,7 +94,7 @@ def test_all_files_in_a_bundle_count_against_its_size_limit() -> None:
     entries = a_job_entry("a", files={"x": half}), a_job_entry("b", files={"x": f"{half}!"})
     with pytest.raises(Invalid) as caught:
         parse(BundleSpec, a_bundle(*entries))
-    expected = "spec.jobs[1].files: 65 KiB, at most 64 KiB in a bundle (256 KiB in a template)"
+    expected = "spec.jobs[1].files: total size is 65 KiB, but the limit is 64 KiB per bundle (256 KiB per template)"
     assert str(caught.value) == expected
 
 
@@ -96,7 +102,10 @@ def test_a_template_may_have_larger_files() -> None:
     TemplateSpec.model_validate({"files": {"x": "a" * MAX_TEMPLATE_BYTES}})
     with pytest.raises(Invalid) as caught:
         parse(TemplateSpec, {"files": {"x": "a" * (MAX_TEMPLATE_BYTES + 1)}})
-    assert str(caught.value) == "spec.files: 257 KiB, at most 64 KiB in a bundle (256 KiB in a template)"
+    assert (
+        str(caught.value)
+        == "spec.files: total size is 257 KiB, but the limit is 64 KiB per bundle (256 KiB per template)"
+    )
 
 
 def test_only_reload_signals_are_accepted() -> None:
@@ -120,5 +129,5 @@ def test_the_server_substitutes_only_known_references() -> None:
 
 def test_ready_requires_each() -> None:
     assert validation_error({"up": {"text": "x", "ready": True}}) == (
-        "spec.jobs[0].files.up.ready: true requires each, which names the entry whose ready jobs are listed"
+        "spec.jobs[0].files.up.ready: requires each, which names the entry whose ready jobs are listed"
     )

@@ -10,7 +10,7 @@ NIGHTS = [Hold(3, day * 10.0, day * 10.0 + 5) for day in range(4)]
 
 
 @pytest.mark.parametrize(
-    ("holds", "window", "most"),
+    ("holds", "window", "expected"),
     [
         ([], (None, None), 0),
         ([Hold(2), Hold(1)], (None, None), 3),
@@ -26,9 +26,9 @@ NIGHTS = [Hold(3, day * 10.0, day * 10.0 + 5) for day in range(4)]
     ],
 )
 def test_peak_is_the_maximum_concurrent_usage(
-    holds: list[Hold], window: tuple[float | None, float | None], most: int
+    holds: list[Hold], window: tuple[float | None, float | None], expected: int
 ) -> None:
-    assert peak(holds, *window) == most
+    assert peak(holds, *window) == expected
 
 
 def test_a_hold_includes_its_start_and_excludes_its_end() -> None:

@@ -16,7 +16,7 @@ from rmctl.resources.labels import pair_problem, uses_label
 
 
 @pytest.mark.parametrize(
-    ("name", "found", "key"),
+    ("name", "expected", "key"),
     [
         ("job.db.address", JobReference("", "db", "address"), "db"),
         ("job.db.port", JobReference("", "db", "port"), "db"),
@@ -25,10 +25,10 @@ from rmctl.resources.labels import pair_problem, uses_label
         ("job.shop/web.all", JobReference("shop", "web", "all"), "shop/web.all"),
     ],
 )
-def test_a_reference_is_parsed_and_round_trips_through_its_key(name: str, found: JobReference, key: str) -> None:
-    assert job_reference(name) == found
-    assert found.key == key
-    assert reference_of(key)[:2] == found[:2]
+def test_a_reference_is_parsed_and_round_trips_through_its_key(name: str, expected: JobReference, key: str) -> None:
+    assert job_reference(name) == expected
+    assert expected.key == key
+    assert reference_of(key)[:2] == expected[:2]
 
 
 @pytest.mark.parametrize(

@@ -62,7 +62,7 @@ def volume(**fields: Any) -> dict[str, Any]:
         (pool("aws", volume(type="io2")), "rootVolume.iops: required for io2: 100 to 256000"),
         (
             pool("aws", volume(type="gp2", iops=300)),
-            "rootVolume.iops: got 300, but only gp3, io2, io1 have provisioned IOPS, not gp2",
+            "rootVolume.iops: got 300, but only gp3, io2, io1 support provisioned IOPS, not gp2",
         ),
         (pool("oci", volume(sizeGiB=20)), "rootVolume.sizeGiB: must be between 50 and 32768 for oci, got 20"),
         (pool("oci", volume(type="gp3")), f'rootVolume.type: "gp3" {AWS_ONLY} set only sizeGiB'),
@@ -81,11 +81,11 @@ def volume(**fields: Any) -> dict[str, Any]:
         ),
         (
             pool("oci", {"candidateInstanceTypes": [FLEX, {**FLEX, "pricePerHour": 1}]}),
-            'candidateInstanceTypes[1].instanceType: "VM.Standard.E4.Flex" is named twice',
+            'candidateInstanceTypes[1].instanceType: duplicate instance type "VM.Standard.E4.Flex"',
         ),
         (
             pool("oci", {"candidateInstanceTypes": [FIXED, {**FIXED, "totalCapacity": 4}]}),
-            'candidateInstanceTypes[1].instanceType: "VM.Standard2.1" is named twice',
+            'candidateInstanceTypes[1].instanceType: duplicate instance type "VM.Standard2.1"',
         ),
     ],
 )
@@ -114,8 +114,8 @@ def test_valid_settings_get_neither_an_error_nor_a_warning(spec: PoolSpec) -> No
         (
             pool("aws", RESERVED),
             (
-                'machine.capacityReservation: not set, so tier "cloud" launches like on-demand despite launchMode: '
-                "reserved; name the reservation to launch into"
+                'machine.capacityReservation: not set, so tier "cloud" launches on-demand instances despite '
+                "launchMode: reserved; specify the reservation to launch into"
             ),
         ),
         (

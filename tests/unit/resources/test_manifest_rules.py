@@ -61,7 +61,7 @@ def test_a_shell_variable_is_rejected_wherever_references_are_substituted(fields
     (error,) = new_value_errors(job)
     assert error.path == f"spec.jobs[0].{path}"
     assert error.message.startswith("unknown reference ${HOME}: ")
-    assert error.message.endswith("; write $${HOME} to pass it on as it is")
+    assert error.message.endswith("; use $${HOME} to pass it through literally")
     assert new_value_errors(job, job) == []
 
 
@@ -112,11 +112,11 @@ def pool(*tiers: dict[str, Any]) -> PoolSpec:
         ({"region": "eu central"}, f'region: {NAME} "eu central"'),
         ({"region": ""}, f'region: {NAME} ""'),
         ({"zones": [""]}, f'zones[0]: {NAME} ""'),
-        ({"zones": ["a", "b", "a"]}, 'zones[2]: "a" is named twice'),
+        ({"zones": ["a", "b", "a"]}, 'zones[2]: duplicate value "a"'),
         ({"machine": {"image": ""}}, f'machine.image: {NAME} ""'),
         ({"machine": {"image": "my image"}}, f'machine.image: {NAME} "my image"'),
         ({"machine": {**MACHINE, "securityGroups": [""]}}, f'machine.securityGroups[0]: {NAME} ""'),
-        ({"machine": {**MACHINE, "subnets": ["s", "s"]}}, 'machine.subnets[1]: "s" is named twice'),
+        ({"machine": {**MACHINE, "subnets": ["s", "s"]}}, 'machine.subnets[1]: duplicate value "s"'),
         ({"machine": {**MACHINE, "instanceProfile": ""}}, f'machine.instanceProfile: {NAME} ""'),
         ({"machine": {**MACHINE, "labels": {"disk": "a b"}}}, f'machine.labels: {VALUE_RULE}, got "disk=a b"'),
         (
@@ -136,7 +136,10 @@ def pool(*tiers: dict[str, Any]) -> PoolSpec:
             {"candidateInstanceTypes": [{**TYPE, "instanceType": ""}]},
             f'candidateInstanceTypes[0].instanceType: {NAME} ""',
         ),
-        ({"candidateInstanceTypes": [TYPE, TYPE]}, 'candidateInstanceTypes[1].instanceType: "m5.large" is named twice'),
+        (
+            {"candidateInstanceTypes": [TYPE, TYPE]},
+            'candidateInstanceTypes[1].instanceType: duplicate instance type "m5.large"',
+        ),
         (
             {"candidateInstanceTypes": [{**TYPE, "capabilities": ["Big GPU"]}]},
             f'candidateInstanceTypes[0].capabilities[0]: {LABEL_RULE}, got "Big GPU"',
@@ -159,7 +162,7 @@ def test_tiers_of_all_kinds_are_accepted() -> None:
 def test_node_spare_fields_are_validated_like_a_spare_pool() -> None:
     node = NodeSpec.model_validate({"pool": "local", "spare": {"exclusive": True, "warmFor": ["a", "a"]}})
     assert [str(error) for error in new_value_errors(node)] == [
-        "spec.spare.exclusive: needs reservedFor: without a template, no job could use the spares",
-        'spec.spare.warmFor: "a" is named twice',
+        "spec.spare.exclusive: requires reservedFor: without a template, no job could use the spares",
+        'spec.spare.warmFor: duplicate value "a"',
     ]
     assert new_value_errors(node, node) == []

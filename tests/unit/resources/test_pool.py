@@ -99,7 +99,7 @@ def test_an_elastic_tier_launches_a_candidate_type_with_its_declared_capacity() 
     assert isinstance(outcome, Provision)
     assert (outcome.shape.instance_type, outcome.shape.capacity) == ("m5.xlarge", Amounts(4000, 4, 16384))
     assert problems(a_tier(candidateInstanceTypes=[])) == {
-        "spec.tiers[0].candidateInstanceTypes": "an elastic tier needs at least one, or instanceTypes"
+        "spec.tiers[0].candidateInstanceTypes": "required for an elastic tier, unless instanceTypes is set"
     }
     assert problems(a_tier(candidateInstanceTypes=[{"instanceType": "m5.large"}])) == {
         "spec.tiers[0].candidateInstanceTypes[0].totalCapacity": "required",
@@ -110,7 +110,7 @@ def test_an_elastic_tier_launches_a_candidate_type_with_its_declared_capacity() 
 @pytest.mark.req("F11", "F1")
 def test_a_second_fixed_tier_is_rejected() -> None:
     errors = problems(FIXED, {**FIXED, "name": "more"})
-    assert errors == {"spec.tiers[1].scaleOut": "at most one tier can be fixed, and tiers[0] is"}
+    assert errors == {"spec.tiers[1].scaleOut": "only one tier can be fixed, and tiers[0] already is"}
     assert codes(FIXED, {**FIXED, "name": "more"}) == {"spec.tiers[1].scaleOut": "severalFixedTiers"}
 
 
@@ -133,11 +133,11 @@ def test_a_tier_is_durable_by_default_unless_it_is_spot(fields: dict[str, str], 
 
 @pytest.mark.req("F17", "F18", "F19")
 @pytest.mark.parametrize(
-    ("most", "nodes", "tier"), [(2, 1, "cloud"), (2, 2, "later"), (None, 40, "cloud"), (0, 0, "later")]
+    ("max_nodes", "nodes", "tier"), [(2, 1, "cloud"), (2, 2, "later"), (None, 40, "cloud"), (0, 0, "later")]
 )
-def test_a_tier_at_max_nodes_falls_through_to_the_next(most: int | None, nodes: int, tier: str) -> None:
+def test_a_tier_at_max_nodes_falls_through_to_the_next(max_nodes: int | None, nodes: int, tier: str) -> None:
     """Booting, cordoned and spare nodes all count toward the limit."""
-    limit = {} if most is None else {"maxNodes": most}
+    limit = {} if max_nodes is None else {"maxNodes": max_nodes}
     policy = provisioning_policy(a_tier(**limit), a_tier(name="later"))
     kinds = ({"booted": False}, {"no_schedule": ("cordoned",)}, {})
     fleet = a_fleet(*(a_node(f"n{n}", tier="cloud", cloud="aws", has=0.5, **kinds[n % 3]) for n in range(nodes)))
@@ -152,7 +152,7 @@ def test_a_root_volume_is_for_cloud_tiers_only() -> None:
     assert pool(a_tier(rootVolume=volume)).tiers[0].root_volume is not None
     assert pool(a_tier(kind="oci", rootVolume={"sizeGiB": 100})).tiers[0].root_volume is not None
     assert problems({**FIXED, "rootVolume": volume}) == {
-        "spec.tiers[0].rootVolume": "only for tiers of kind aws or oci"
+        "spec.tiers[0].rootVolume": "only allowed for tiers of kind aws or oci"
     }
 
 
@@ -244,20 +244,20 @@ def test_field_and_cross_field_errors_are_reported_together() -> None:
 
 
 @pytest.mark.parametrize(
-    ("levels", "path", "said"),
+    ("levels", "path", "message"),
     [
-        ([], "spec.ranking.levels", "at least one level is needed"),
-        ([[]], "spec.ranking.levels[0]", "at least one criterion is needed"),
-        ([["packing"], {}], "spec.ranking.levels[1]", "at least one criterion is needed"),
+        ([], "spec.ranking.levels", "must have at least one level"),
+        ([[]], "spec.ranking.levels[0]", "must have at least one criterion"),
+        ([["packing"], {}], "spec.ranking.levels[1]", "must have at least one criterion"),
         ([{"packing": 0.0001}], "spec.ranking.levels[0].packing", "must be between 0.001 and 1000000"),
         ([{"packing": -1}], "spec.ranking.levels[0].packing", "must be between 0.001 and 1000000"),
         ([{"packing": 1e300}], "spec.ranking.levels[0].packing", "must be between 0.001 and 1000000"),
-        ([["packing", "packing"]], "spec.ranking.levels[0]", '"packing" is named twice'),
-        ([["packing"], {"packing": 1}], "spec.ranking.levels[1]", '"packing" is named twice'),
+        ([["packing", "packing"]], "spec.ranking.levels[0]", 'duplicate criterion "packing"'),
+        ([["packing"], {"packing": 1}], "spec.ranking.levels[1]", 'duplicate criterion "packing"'),
     ],
 )
-def test_an_invalid_ranking_is_rejected(levels: Any, path: str, said: str) -> None:
-    assert problems(ranking={"levels": levels}) == {path: said}
+def test_an_invalid_ranking_is_rejected(levels: Any, path: str, message: str) -> None:
+    assert problems(ranking={"levels": levels}) == {path: message}
 
 
 def test_a_tier_without_an_image_falls_through_to_the_next() -> None:

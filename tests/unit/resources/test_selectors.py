@@ -65,5 +65,5 @@ def test_exceeding_a_limit_reports_the_limit():
 def test_a_field_selector_accepts_only_supported_fields():
     selector = parse_fields("metadata.name=ch-1,metadata.namespace!=x", ("metadata.name", "metadata.namespace"))
     assert selector.matches({"metadata.name": "ch-1", "metadata.namespace": "default"})
-    with pytest.raises(SelectorError, match=r'field "spec.pool" cannot be selected by; use metadata.name'):
+    with pytest.raises(SelectorError, match=r'cannot select by field "spec.pool"; use metadata.name'):
         parse_fields("spec.pool=p", ("metadata.name",))

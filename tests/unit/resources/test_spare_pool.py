@@ -22,11 +22,11 @@ def test_only_pool_count_and_shape_are_required():
 @pytest.mark.parametrize(
     ("fields", "line"),
     [
-        ({"exclusive": True}, "spec.exclusive: needs reservedFor: without a template, no job could use the spares"),
-        ({"warmFor": ["a", "b", "a"]}, 'spec.warmFor: "a" is named twice'),
+        ({"exclusive": True}, "spec.exclusive: requires reservedFor: without a template, no job could use the spares"),
+        ({"warmFor": ["a", "b", "a"]}, 'spec.warmFor: duplicate value "a"'),
         (
             {"reservedFor": "encode"},
-            'spec.reservedFor: expected a list, got text "encode"; write its items in brackets',
+            'spec.reservedFor: expected a list, got string "encode"; put the items in brackets',
         ),
         ({"targetCount": -1}, "spec.targetCount: must be >= 0, got -1"),
         ({"targetCount": 1001}, "spec.targetCount: must be <= 1000, got 1001"),

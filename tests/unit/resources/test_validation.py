@@ -88,10 +88,13 @@ def test_an_unsupported_field_is_recognized_under_any_alias(fields: dict[str, An
 @pytest.mark.parametrize(
     ("schedule", "message"),
     [
-        ("0 3 * * *", 'schedule: write {cron: "0 3 * * *"}'),
+        ("0 3 * * *", 'schedule: expected an object; use {cron: "0 3 * * *"}'),
         ({}, "schedule.cron: required"),
-        ({"cron": "61 * * * *"}, 'schedule.cron: "61 * * * *" is not a cron schedule'),
-        ({"cron": "0 3 * * *", "timeZone": "Europe/Madird"}, 'schedule.timeZone: "Europe/Madird" is not a time zone'),
+        ({"cron": "61 * * * *"}, 'schedule.cron: "61 * * * *" is not a valid cron schedule'),
+        (
+            {"cron": "0 3 * * *", "timeZone": "Europe/Madird"},
+            'schedule.timeZone: "Europe/Madird" is not a known time zone',
+        ),
         ({"cron": "0 3 * * *", "startWithinSeconds": 59}, "schedule.startWithinSeconds: must be >= 60"),
         ({"cron": "0 3 * * *", "overlap": "allow"}, 'schedule.overlap: "allow" is not one of skip, replace'),
     ],
@@ -104,33 +107,33 @@ def test_an_invalid_schedule_is_rejected_with_the_allowed_values(schedule: objec
 @pytest.mark.parametrize(
     ("port", "remedy"),
     [
-        ("8180:80", "; write 8180:80/tcp"),
-        ("8180", "; write 8180/tcp"),
-        ("127.0.0.1:8180:80", "; 8180:80/tcp leads from port 8180 of the node to port 80 of the container"),
-        ("8180:80/http", "; 8180:80/tcp leads from port 8180 of the node to port 80 of the container"),
-        ("8180:80 tcp", "; 8180:80/tcp leads from port 8180 of the node to port 80 of the container"),
+        ("8180:80", "; use 8180:80/tcp"),
+        ("8180", "; use 8180/tcp"),
+        ("127.0.0.1:8180:80", "; for example, 8180:80/tcp forwards node port 8180 to container port 80"),
+        ("8180:80/http", "; for example, 8180:80/tcp forwards node port 8180 to container port 80"),
+        ("8180:80 tcp", "; for example, 8180:80/tcp forwards node port 8180 to container port 80"),
         ("0/tcp", ""),
     ],
 )
 def test_a_compose_style_port_is_rejected_with_the_correct_syntax(port: str, remedy: str) -> None:
-    wrong = f'"{port}" is not PORT/tcp, PORT/udp or PORT/sctp with a port of 1 to 65535{remedy}'
+    wrong = f'"{port}" must be PORT/tcp, PORT/udp or PORT/sctp, with PORT from 1 to 65535{remedy}'
     requirements = {"requiredCapacity": 1, "onRuntimeFailure": "drop", "requiredHostPorts": [port]}
     assert errors(requirements=requirements) == [f"spec.jobs[0].requirements.requiredHostPorts[0]: {wrong}"]
 
 
 def test_a_template_has_no_schedule() -> None:
-    with pytest.raises(Invalid, match=r"spec\.schedule: write schedule: .* into the entry of the job"):
+    with pytest.raises(Invalid, match=r"spec\.schedule: set schedule: .* in the job entry instead"):
         parse(TemplateSpec, {"schedule": {"cron": "0 3 * * *"}})
 
 
 def test_a_variable_may_share_its_name_with_an_unsupported_field() -> None:
-    assert errors(env={"image": 1}) == ["spec.jobs[0].env.image: expected text, got 1; put it in quotes"]
+    assert errors(env={"image": 1}) == ["spec.jobs[0].env.image: expected a string, got 1; put it in quotes"]
 
 
 @pytest.mark.parametrize("key", ["Path", "my-key", "int", "a b"])
 def test_a_user_defined_key_is_reported_verbatim(key: str) -> None:
-    assert errors(env={key: 8080}) == [f"spec.jobs[0].env.{key}: expected text, got 8080; put it in quotes"]
-    assert errors(parameters={key: []}) == [f"spec.jobs[0].parameters.{key}: expected text, got a list"]
+    assert errors(env={key: 8080}) == [f"spec.jobs[0].env.{key}: expected a string, got 8080; put it in quotes"]
+    assert errors(parameters={key: []}) == [f"spec.jobs[0].parameters.{key}: expected a string, got a list"]
     assert errors(secretEnv={key: {"Secret": "s", "secret": "s", "key": "k"}}) == [
         f"unknown field spec.jobs[0].secretEnv.{key}.Secret (did you mean secret?)"
     ]
@@ -148,18 +151,18 @@ def test_a_field_name_from_another_tool_suggests_the_equivalent(requirements: st
 @pytest.mark.parametrize(
     ("fields", "remedy"),
     [
-        ({"command": "sleep 600"}, 'expected a list, got text; write its items in brackets, such as [sleep, "600"]'),
-        ({"command": ["sleep", 600]}, "expected text, got 600; put it in quotes"),
-        ({"env": {"DEBUG": True}}, "expected text, got boolean; put it in quotes"),
+        ({"command": "sleep 600"}, 'expected a list, got a string; put the items in brackets, such as [sleep, "600"]'),
+        ({"command": ["sleep", 600]}, "expected a string, got 600; put it in quotes"),
+        ({"env": {"DEBUG": True}}, "expected a string, got a boolean; put it in quotes"),
         (
             {"requirements": {"requiredCapacity": "500m"}},
-            'expected a number, got text "500m"; write a plain number of vCPU, such as 0.5',
+            'expected a number, got string "500m"; use a plain number of vCPUs, such as 0.5',
         ),
         (
             {"requirements": {"requiredMemoryMiB": "2G"}},
-            'expected an integer, got text "2G"; write a plain number of MiB, such as 2048',
+            'expected an integer, got string "2G"; use a plain number of MiB, such as 2048',
         ),
-        ({"requirements": {"maxRestartsPerHour": "3"}}, 'expected an integer, got text "3"; write a plain number'),
+        ({"requirements": {"maxRestartsPerHour": "3"}}, 'expected an integer, got string "3"; use a plain number'),
     ],
 )
 def test_a_type_error_shows_the_correct_syntax(fields: dict[str, Any], remedy: str) -> None:
@@ -174,7 +177,7 @@ def test_a_type_error_shows_the_correct_syntax(fields: dict[str, Any], remedy: s
         ({"requirements": {"requiredCapabilities": ["Big GPU"]}}, f'{LABEL_RULE}, got "Big GPU"'),
         (
             {"stopGraceSeconds": "x" * 100},
-            f'expected a number, got text "{"x" * 80}…"; write a plain number of seconds',
+            f'expected a number, got string "{"x" * 80}…"; use a plain number of seconds',
         ),
     ],
 )
@@ -206,7 +209,7 @@ def test_a_whole_float_is_accepted_as_an_integer() -> None:
     [
         (2.5, "expected an integer, got 2.5"),
         (True, "expected an integer, got boolean true"),
-        ("2", 'expected an integer, got text "2"; write a plain number'),
+        ("2", 'expected an integer, got string "2"; use a plain number'),
         (1e300, "expected an integer, got 1e+300"),
         (float("inf"), "expected an integer, got inf"),
         (-1.0, "must be >= 0, got -1.0"),

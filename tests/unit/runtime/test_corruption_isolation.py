@@ -63,24 +63,24 @@ class Driver:
 
 
 @pytest.fixture
-def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.setattr("rmctl.controllers.runtime.environment.AGAIN_SECONDS", 0.0)
+def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    monkeypatch.setattr("rmctl.controllers.runtime.environment.RESTART_DELAY_SECONDS", 0.0)
     clock = FakeClock()
     store = Store.open(tmp_path, clock, WATCHES)
     fleet = Fleet(store)
     fleet.hydrate()
-    passes = ReconcileLoop(
+    loop = ReconcileLoop(
         store, FleetDomain(fleet, clock), clock, {"pool": FailsForOne()}, max_per_tx=1, started_at=1000.0
     )
-    yield SimpleNamespace(clock=clock, store=store, fleet=fleet, passes=passes)
+    yield SimpleNamespace(clock=clock, store=store, fleet=fleet, loop=loop)
     store.close()
 
 
-def until_settled(house: Any, ref: Ref) -> None:
-    committed = house.clock.signal()
-    house.store.subscribe(lambda _notes: committed.set())
+def until_settled(harness: Any, ref: Ref) -> None:
+    committed = harness.clock.signal()
+    harness.store.subscribe(lambda _notes: committed.set())
     while True:
-        with house.store.read() as tx:
+        with harness.store.read() as tx:
             if resources.get(tx, ref).status.observed_generation and not [
                 row for row in queue.list_all(tx) if row.name == ref.name
             ]:
@@ -90,22 +90,24 @@ def until_settled(house: Any, ref: Ref) -> None:
 
 
 @pytest.mark.req("T19")
-def test_a_failure_that_cannot_be_stored_does_not_block_other_keys(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_that_cannot_be_stored_does_not_block_other_keys(
+    harness: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def malformed(tx, claim, error):
         raise sqlite3.DatabaseError("database disk image is malformed")
 
     monkeypatch.setattr(outcomes, "record_failure", malformed)
-    house.store.write(lambda tx: resources.create(tx, BAD, a_pool()))
-    house.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
-    house.reconciler.start()
-    until_settled(house, GOOD)
-    house.reconciler.stop()
-    with house.store.read() as tx:
+    harness.store.write(lambda tx: resources.create(tx, BAD, a_pool()))
+    harness.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
+    harness.reconciler.start()
+    until_settled(harness, GOOD)
+    harness.reconciler.stop()
+    with harness.store.read() as tx:
         (row,) = queue.list_all(tx)
-    assert (row.name, row.errors, row.available_at > house.clock.time) == ("bad", 1, True)
+    assert (row.name, row.errors, row.available_at > harness.clock.time) == ("bad", 1, True)
 
 
-def test_reconciling_resumes_after_a_failed_transaction(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reconciling_resumes_after_a_failed_transaction(harness: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, the queue is unreadable because the process has run out of file descriptors."""
     faults = iter([sqlite3.OperationalError("unable to open database file")])
     claim = queue.claim
@@ -117,60 +119,64 @@ def test_reconciling_resumes_after_a_failed_transaction(house: Any, monkeypatch:
 
     monkeypatch.setattr(queue, "claim", once_broken)
     monkeypatch.setattr("rmctl.controllers.runtime.reconcile_loop.WRITE_ERROR_BACKOFF_SECONDS", 0.01)
-    house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
-    house.reconciler.start()
-    until_settled(house, GOOD)
-    house.reconciler.stop()
+    harness.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    harness.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
+    harness.reconciler.start()
+    until_settled(harness, GOOD)
+    harness.reconciler.stop()
 
 
 @pytest.mark.req("T34")
-def test_an_effect_is_deferred_while_its_owner_is_corrupt(house: Any) -> None:
+def test_an_effect_is_deferred_while_its_owner_is_corrupt(harness: Any) -> None:
     """The worker cannot determine whether the effect is still needed, and must not crash."""
     driver = Driver()
-    workers = EffectWorkers(house.store, FleetDomain(house.fleet, house.clock), house.clock, driver, started_at=1000.0)
-    pool = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: effects.record(tx, pool, START))
+    workers = EffectWorkers(
+        harness.store, FleetDomain(harness.fleet, harness.clock), harness.clock, driver, started_at=1000.0
+    )
+    pool = harness.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    harness.store.write(lambda tx: effects.record(tx, pool, START))
 
     def attempt() -> tuple[str, list[str]]:
-        (claim,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
+        (claim,) = harness.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=harness.clock.token))
         try_effect(workers, claim)
-        with house.store.read() as tx:
+        with harness.store.read() as tx:
             return effects.find(tx, pool.uid, START.key).state, driver.calls
 
-    shift_checksum = lambda change: house.store.write(
+    shift_checksum = lambda change: harness.store.write(
         lambda tx: tx.write(table.update().values(checksum=table.c.checksum + change))
     )
     shift_checksum(1)
     assert attempt() == ("pending", [])
     shift_checksum(-1)
-    house.clock.time += 60.0
+    harness.clock.time += 60.0
     assert attempt() == ("applied", ["observe", "apply"])
 
 
 @pytest.mark.parametrize("request_", ['{"x":2}', "{}"])
-def test_an_effect_with_an_altered_request_is_never_applied(house: Any, request_: str) -> None:
+def test_an_effect_with_an_altered_request_is_never_applied(harness: Any, request_: str) -> None:
     driver = Driver()
-    workers = EffectWorkers(house.store, FleetDomain(house.fleet, house.clock), house.clock, driver, started_at=1000.0)
-    pool = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: effects.record(tx, pool, START))
-    house.store.write(lambda tx: tx.write(effect_table.update().values(request=request_)))
-    (claim,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
+    workers = EffectWorkers(
+        harness.store, FleetDomain(harness.fleet, harness.clock), harness.clock, driver, started_at=1000.0
+    )
+    pool = harness.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    harness.store.write(lambda tx: effects.record(tx, pool, START))
+    harness.store.write(lambda tx: tx.write(effect_table.update().values(request=request_)))
+    (claim,) = harness.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=harness.clock.token))
     try_effect(workers, claim)
-    with house.store.read() as tx:
+    with harness.store.read() as tx:
         record = effects.find(tx, pool.uid, START.key)
     assert (driver.calls, record.state, record.code) == ([], "rejected", "DAMAGED")
 
 
-def test_a_corrupt_effect_does_not_block_other_effects(house: Any) -> None:
-    pool = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: effects.record(tx, pool, START))
-    house.store.write(lambda tx: tx.write(effect_table.update().values(request="{")))
+def test_a_corrupt_effect_does_not_block_other_effects(harness: Any) -> None:
+    pool = harness.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    harness.store.write(lambda tx: effects.record(tx, pool, START))
+    harness.store.write(lambda tx: tx.write(effect_table.update().values(request="{")))
     other = Effect("StartJob", "start/1/2", "agents", {"x": 1}, target="n")
-    house.store.write(lambda tx: effects.record(tx, pool, other))
+    harness.store.write(lambda tx: effects.record(tx, pool, other))
 
     def taken() -> list[str]:
-        take = lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token)
-        return [claim.record.key for claim in house.store.write(take)]
+        take = lambda tx: effects.claim(tx, "agents", limit=1, token=harness.clock.token)
+        return [claim.record.key for claim in harness.store.write(take)]
 
     assert [*taken(), *taken()] == ["start/1/2"]

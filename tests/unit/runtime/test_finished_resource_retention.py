@@ -59,60 +59,60 @@ class Harness:
 
 
 @pytest.fixture
-def kept(tmp_path: Path):
+def harness(tmp_path: Path):
     harness = Harness(tmp_path)
     yield harness
     harness.store.close()
 
 
-def test_a_job_retains_its_active_and_five_newest_finished_migrations(kept: Harness) -> None:
-    kept.migration("under-way", outcome=None)
+def test_a_job_retains_its_active_and_five_newest_finished_migrations(harness: Harness) -> None:
+    harness.migration("in-progress", outcome=None)
     for number in range(7):
-        kept.clock.time += 1.0
-        kept.migration(f"m{number}", outcome="aborted" if number % 2 else "done")
-    kept.migration("other-job", job="a/backup/b")
-    assert kept.remaining() == ["m2", "m3", "m4", "m5", "m6", "other-job", "under-way"]
+        harness.clock.time += 1.0
+        harness.migration(f"m{number}", outcome="aborted" if number % 2 else "done")
+    harness.migration("other-job", job="a/backup/b")
+    assert harness.remaining() == ["m2", "m3", "m4", "m5", "m6", "other-job", "in-progress"]
 
 
-def test_finished_resources_are_deleted_after_a_day(kept: Harness) -> None:
-    kept.migration("old")
-    kept.migration("under-way", outcome=None)
-    kept.add("drain", "node-a", {"node": "node-a", "cancel": {"reason": "x"}}, cancelled=True)
-    kept.add("drain", "node-b", {"node": "node-b"}, phase="waiting")
-    kept.add("interruption", "node-c", {"node": "node-c"}, outcome="lapsed")
-    kept.add("interruption", "node-d", {"node": "node-d"})
-    kept.clock.time += DAY_SECONDS - 1
-    kept.migration("new", job="x/primary/y")
-    assert kept.remaining() == ["new", "old", "under-way", "node-a", "node-b", "node-c", "node-d"]
-    kept.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause="drain/node-a"))
-    kept.clock.time += 2
-    assert kept.remaining() == ["new", "under-way", "node-b", "node-d"]
+def test_finished_resources_are_deleted_after_a_day(harness: Harness) -> None:
+    harness.migration("old")
+    harness.migration("in-progress", outcome=None)
+    harness.add("drain", "node-a", {"node": "node-a", "cancel": {"reason": "x"}}, cancelled=True)
+    harness.add("drain", "node-b", {"node": "node-b"}, phase="waiting")
+    harness.add("interruption", "node-c", {"node": "node-c"}, outcome="lapsed")
+    harness.add("interruption", "node-d", {"node": "node-d"})
+    harness.clock.time += DAY_SECONDS - 1
+    harness.migration("new", job="x/primary/y")
+    assert harness.remaining() == ["new", "old", "in-progress", "node-a", "node-b", "node-c", "node-d"]
+    harness.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause="drain/node-a"))
+    harness.clock.time += 2
+    assert harness.remaining() == ["new", "in-progress", "node-b", "node-d"]
 
 
-def test_a_drain_is_retained_while_its_node_is_cordoned(kept: Harness) -> None:
+def test_a_drain_is_retained_while_its_node_is_cordoned(harness: Harness) -> None:
     """The drain cordons its node, and records the reason until the node is uncordoned."""
-    drain = kept.add("drain", "node-a", {"node": "node-a"}, phase="done")
-    kept.clock.time += 2 * DAY_SECONDS
-    assert kept.remaining() == ["node-a"]
-    kept.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause=str(drain)))
-    assert kept.remaining() == []
+    drain = harness.add("drain", "node-a", {"node": "node-a"}, phase="done")
+    harness.clock.time += 2 * DAY_SECONDS
+    assert harness.remaining() == ["node-a"]
+    harness.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause=str(drain)))
+    assert harness.remaining() == []
 
 
-def test_a_corrupt_row_does_not_block_the_deletion_of_others(kept: Harness) -> None:
+def test_a_corrupt_row_does_not_block_the_deletion_of_others(harness: Harness) -> None:
     for name in ("corrupt", "sound"):
-        kept.migration(name)
-    kept.store.write(lambda tx: tx.write(table.update().where(table.c.name == "corrupt").values(status="{")))
-    kept.clock.time += 2 * DAY_SECONDS
-    kept.remaining()
-    with kept.store.read() as tx:
+        harness.migration(name)
+    harness.store.write(lambda tx: tx.write(table.update().where(table.c.name == "corrupt").values(status="{")))
+    harness.clock.time += 2 * DAY_SECONDS
+    harness.remaining()
+    with harness.store.read() as tx:
         assert resources.find(tx, Ref("migration", "sound", "default")) is None
 
 
-def test_a_bundle_is_deleted_when_its_ttl_expires(kept: Harness) -> None:
-    with_ttl = kept.add("bundle", "run", a_bundle(deleteAfterSeconds=60), delete_at=kept.clock.time + 60)
-    without_ttl = kept.add("bundle", "web", a_bundle())
+def test_a_bundle_is_deleted_when_its_ttl_expires(harness: Harness) -> None:
+    with_ttl = harness.add("bundle", "run", a_bundle(deleteAfterSeconds=60), delete_at=harness.clock.time + 60)
+    without_ttl = harness.add("bundle", "web", a_bundle())
     for elapsed, remaining in ((59.0, [with_ttl, without_ttl]), (1.0, [without_ttl])):
-        kept.clock.time += elapsed
-        kept.housekeeping.run_chores()
-        with kept.store.read() as tx:
+        harness.clock.time += elapsed
+        harness.housekeeping.run_chores()
+        with harness.store.read() as tx:
             assert [bundle.ref for bundle in resources.list_all(tx, "bundle")] == remaining

@@ -54,14 +54,14 @@ def _count(directory: Path, nodes: int) -> dict[str, int]:
         server.store.write(lambda tx: resources.create(tx, Ref("bundle", "huge", "default"), huge))
         server.wait(1.0)
         server.wait(1.0)
-        counts["no place"] = calls_per_reconcile(server, Ref("job", "huge.primary.j", "default"), "pending")
+        counts["unschedulable"] = calls_per_reconcile(server, Ref("job", "huge.primary.j", "default"), "pending")
         server.wait(HEALTHY_POLL_SECONDS)
         server.wait(1.0)
         counts["outage"] = calls_per_reconcile(server, NODE, "silent")
     return counts
 
 
-@pytest.mark.parametrize("case", ["start", "no place", "outage"])
+@pytest.mark.parametrize("case", ["start", "unschedulable", "outage"])
 def test_a_reconcile_makes_no_per_node_calls(counted: dict[int, dict[str, int]], case: str) -> None:
     assert counted[MANY][case] - counted[FEW][case] < MANY - FEW
 

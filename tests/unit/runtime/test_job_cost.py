@@ -26,25 +26,29 @@ JOBS = 20
 
 
 @pytest.fixture
-def way(tmp_path: Path) -> Iterator[SingleThreadedServer]:
+def server(tmp_path: Path) -> Iterator[SingleThreadedServer]:
     with closing(SingleThreadedServer(tmp_path, nodes=1)) as server:
         server.run(JOBS)
         yield server
 
 
-def test_a_job_costs_four_reconciles_and_few_statements(way: SingleThreadedServer) -> None:
+def test_a_job_costs_four_reconciles_and_few_statements(server: SingleThreadedServer) -> None:
     """The bundle and the job are each reconciled twice. Seven of the revisions are events."""
     statements: list[str] = []
-    with way.store.read() as tx:
+    with server.store.read() as tx:
         revisions = changes.head(tx)
-    reconciles, commits = way.passes.reconcile_count, way.store.writer.commits
-    way.store.writer._connection.driver.set_trace_callback(statements.append)
-    way.run(JOBS)
-    way.store.writer._connection.driver.set_trace_callback(None)
-    with way.store.read() as tx:
+    reconciles, commits = server.passes.reconcile_count, server.store.writer.commits
+    server.store.writer._connection.driver.set_trace_callback(statements.append)
+    server.run(JOBS)
+    server.store.writer._connection.driver.set_trace_callback(None)
+    with server.store.read() as tx:
         revisions = changes.head(tx) - revisions
-    assert way.phases() == {"running": 2 * JOBS}
-    assert (way.store.writer.commits - commits, (way.passes.reconcile_count - reconciles) / JOBS, revisions / JOBS) == (
+    assert server.phases() == {"running": 2 * JOBS}
+    assert (
+        server.store.writer.commits - commits,
+        (server.passes.reconcile_count - reconciles) / JOBS,
+        revisions / JOBS,
+    ) == (
         3,
         4,
         13,
@@ -53,23 +57,23 @@ def test_a_job_costs_four_reconciles_and_few_statements(way: SingleThreadedServe
     assert not any(statement.startswith("SAVEPOINT") for statement in statements)
 
 
-def test_hot_paths_use_only_prepared_statements(way: SingleThreadedServer) -> None:
+def test_hot_paths_use_only_prepared_statements(server: SingleThreadedServer) -> None:
     """Building a statement on the fly is 50 times slower than running a prepared statement."""
     built: list[str] = []
-    event.listen(way.store.engine, "before_cursor_execute", lambda _c, _cursor, sql, *_: built.append(sql))
-    way.run(1)
-    way.wait(1.0)
-    way.facts.heartbeats(["node-0"])
-    with way.store.read() as tx:
+    event.listen(server.store.engine, "before_cursor_execute", lambda _c, _cursor, sql, *_: built.append(sql))
+    server.run(1)
+    server.wait(1.0)
+    server.facts.heartbeats(["node-0"])
+    with server.store.read() as tx:
         assert changes.since(tx, 0, kind="job", project="default")
         instance = nodes.list_instances(tx)[0]
-    way.facts.log_tail("node-0", LogTail(instance.uid, instance.id, 1, b"output", False, way.clock.time))
+    server.facts.log_tail("node-0", LogTail(instance.uid, instance.id, 1, b"output", False, server.clock.time))
     assert built == []
 
 
-@pytest.mark.parametrize(("keys", "passes"), [(10, 10), (11, 12)])
+@pytest.mark.parametrize(("keys", "reconciles"), [(10, 10), (11, 12)])
 def test_the_reconcile_loop_waits_for_a_batch_only_when_the_queue_is_empty(
-    tmp_path: Path, keys: int, passes: int
+    tmp_path: Path, keys: int, reconciles: int
 ) -> None:
     with closing(SingleThreadedServer(tmp_path, nodes=0, max_reconciles_per_tx=10)) as server:
         server.clock.time += 1
@@ -77,7 +81,7 @@ def test_the_reconcile_loop_waits_for_a_batch_only_when_the_queue_is_empty(
         server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(keys)])
         server.clock.time += GATHER_SECONDS / 2
         server.store.write(lambda tx: queue.enqueue(tx, Ref("pool", "late")))
-        assert server.passes.reconcile_count - before == passes
+        assert server.passes.reconcile_count - before == reconciles
 
 
 def test_the_benchmark_baseline_runs_every_per_job_statement() -> None:
@@ -85,40 +89,40 @@ def test_the_benchmark_baseline_runs_every_per_job_statement() -> None:
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_a_report_waits_briefly_for_the_start_response(way: SingleThreadedServer, answered: bool) -> None:
-    way.create(1)
-    way.clock.time += GATHER_SECONDS
-    reconciles = way.passes.reconcile_count
-    way.report()
-    assert way.passes.reconcile_count == reconciles
+def test_a_report_waits_briefly_for_the_start_response(server: SingleThreadedServer, answered: bool) -> None:
+    server.create(1)
+    server.clock.time += GATHER_SECONDS
+    reconciles = server.passes.reconcile_count
+    server.report()
+    assert server.passes.reconcile_count == reconciles
     if answered:
-        way.store_responses()
+        server.store_responses()
     else:
-        way.wait(START_RESULT_WAIT_SECONDS)
-    assert way.phases() == {"running": JOBS + 1}
+        server.wait(START_RESULT_WAIT_SECONDS)
+    assert server.phases() == {"running": JOBS + 1}
 
 
-def test_a_reconnecting_node_costs_no_per_job_statements(way: SingleThreadedServer) -> None:
-    way.wait(1.0)
-    way.clock.time += 1
-    with way.store.read() as tx:
+def test_a_reconnecting_node_costs_no_per_job_statements(server: SingleThreadedServer) -> None:
+    server.wait(1.0)
+    server.clock.time += 1
+    with server.store.read() as tx:
         inventory, instances = nodes.facts(tx, "node-0").inventory, nodes.list_instances(tx)
     retained = tuple(JobDirectory("default", instance.job, instance.uid) for instance in instances)
     hello = Hello("node-0", "boot", inventory, instances=instances, kept=retained, credential=credential_of("node-0"))
-    reconciles = way.passes.reconcile_count
-    with recorded(way.store) as statements:
-        welcome = way.facts.hello(hello)
-    assert (welcome.superseded, len(welcome.existing_jobs), way.passes.reconcile_count) == ((), JOBS, reconciles)
+    reconciles = server.passes.reconcile_count
+    with recorded(server.store) as statements:
+        welcome = server.facts.hello(hello)
+    assert (welcome.superseded, len(welcome.existing_jobs), server.passes.reconcile_count) == ((), JOBS, reconciles)
     assert len(statements) <= 10
 
 
-def test_changing_a_pool_enqueues_its_nodes(way: SingleThreadedServer) -> None:
+def test_changing_a_pool_enqueues_its_nodes(server: SingleThreadedServer) -> None:
     def change(tx) -> None:
         pool = resources.get(tx, Ref("pool", "default"))
         resources.replace(tx, pool, document={**pool.document, "disconnect": {"lostSeconds": 90}})
 
-    way.wait(1.0)
-    way.store.write(change)
-    way.wait(1.0)
-    with way.store.read() as tx:
-        assert [row.last_run_at for row in queue.list_all(tx) if row.kind == "node"] == [way.clock.time]
+    server.wait(1.0)
+    server.store.write(change)
+    server.wait(1.0)
+    with server.store.read() as tx:
+        assert [row.last_run_at for row in queue.list_all(tx) if row.kind == "node"] == [server.clock.time]

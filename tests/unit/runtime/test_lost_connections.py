@@ -55,11 +55,11 @@ def test_losing_the_connection_at_any_call_logs_no_error_and_repeats_nothing(tmp
     with closing(postgres.open_store(postgres.emptied(), tmp_path, clock)) as store, store.publishing:
         fleet = Fleet(store)
         fleet.hydrate()
-        passes = ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": Controller()}, started_at=clock.now())
+        loop = ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": Controller()}, started_at=clock.now())
 
         def reconcile(tx) -> None:
             tx.buffer.deferring &= deferring
-            passes.run(tx)
+            loop.run(tx)
 
         for fatal_call in itertools.count():
             pool = store.write(lambda tx, name=f"p{fatal_call}": resources.create(tx, Ref("pool", name), a_pool()))

@@ -59,7 +59,7 @@ class Harness:
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.controllers = {kind: HealthyController(kind) for kind in ("pool", "node", "bundle", "job")}
-        self.passes = ReconcileLoop(
+        self.loop = ReconcileLoop(
             self.store, FleetDomain(fleet, self.clock), self.clock, self.controllers, started_at=1000.0
         )
         self.store.write(self._fill)
@@ -75,7 +75,7 @@ class Harness:
     def settle(self) -> None:
         """Reconciles until no key is ready."""
         for _ in range(50):
-            if not reconcile_next(self.store, self.passes):
+            if not reconcile_next(self.store, self.loop):
                 return
         raise AssertionError("keys are still ready after 50 reconciles")
 
@@ -98,7 +98,7 @@ class Harness:
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[Harness]:
+def harness(tmp_path: Path) -> Iterator[Harness]:
     harness = Harness(tmp_path / "data")
     yield harness
     harness.store.close()
@@ -111,66 +111,66 @@ ALL_READY = dict.fromkeys(("pool", "node", "bundle", "job"), "Fine")
     ("ref", "paused"),
     [(JOB, {"job"}), (BUNDLE, {"bundle", "job"}), (NODE, {"node"}), (POOL, {"pool", "node", "bundle", "job"})],
 )
-def test_a_pause_applies_only_to_the_resource_and_its_descendants(house: Harness, ref: Ref, paused: set[str]) -> None:
-    assert house.reasons() == ALL_READY
-    before = house.reconcile_counts()
-    house.annotate(ref, paused="because")
-    assert house.reasons() == ALL_READY | dict.fromkeys(paused, "Paused")
-    house.store.write(lambda tx: [queue.enqueue(tx, key) for key in (POOL, NODE, BUNDLE, JOB)])
-    house.settle()
-    assert not any(house.reconcile_counts()[kind] > before[kind] for kind in paused)
-    assert all(house.reconcile_counts()[kind] > before[kind] for kind in ALL_READY.keys() - paused)
-    house.annotate(ref)
-    assert house.reasons() == ALL_READY
+def test_a_pause_applies_only_to_the_resource_and_its_descendants(harness: Harness, ref: Ref, paused: set[str]) -> None:
+    assert harness.reasons() == ALL_READY
+    before = harness.reconcile_counts()
+    harness.annotate(ref, paused="because")
+    assert harness.reasons() == ALL_READY | dict.fromkeys(paused, "Paused")
+    harness.store.write(lambda tx: [queue.enqueue(tx, key) for key in (POOL, NODE, BUNDLE, JOB)])
+    harness.settle()
+    assert not any(harness.reconcile_counts()[kind] > before[kind] for kind in paused)
+    assert all(harness.reconcile_counts()[kind] > before[kind] for kind in ALL_READY.keys() - paused)
+    harness.annotate(ref)
+    assert harness.reasons() == ALL_READY
 
 
-def test_a_pause_changes_only_the_ready_condition(house: Harness) -> None:
-    house.annotate(BUNDLE, paused="a look")
-    with house.store.read() as tx:
+def test_a_pause_changes_only_the_ready_condition(harness: Harness) -> None:
+    harness.annotate(BUNDLE, paused="a look")
+    with harness.store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
     assert [(entry.type, entry.status) for entry in bundle.status.conditions] == [("Ready", "False"), ("Other", "True")]
-    assert house.ready(BUNDLE).message == "is paused: a look. `rmctl resume bundle/ch-1` resumes reconciling"
+    assert harness.ready(BUNDLE).message == "is paused: a look. Run `rmctl resume bundle/ch-1` to resume it"
     assert (
-        house.ready(JOB).message == "is paused with bundle/ch-1: a look. `rmctl resume bundle/ch-1` resumes reconciling"
+        harness.ready(JOB).message == "is paused with bundle/ch-1: a look. Run `rmctl resume bundle/ch-1` to resume it"
     )
     version = bundle.resource_version
-    house.store.write(lambda tx: queue.enqueue(tx, BUNDLE))
-    house.settle()
-    with house.store.read() as tx:
+    harness.store.write(lambda tx: queue.enqueue(tx, BUNDLE))
+    harness.settle()
+    with harness.store.read() as tx:
         assert resources.get(tx, BUNDLE).resource_version == version
 
 
-def test_a_paused_resource_is_still_reconciled_for_deletion(house: Harness) -> None:
-    house.annotate(BUNDLE, paused="")
-    before = house.reconcile_counts()["bundle"]
-    house.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, BUNDLE)))
-    house.settle()
-    assert house.reconcile_counts()["bundle"] == before + 1
+def test_a_paused_resource_is_still_reconciled_for_deletion(harness: Harness) -> None:
+    harness.annotate(BUNDLE, paused="")
+    before = harness.reconcile_counts()["bundle"]
+    harness.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, BUNDLE)))
+    harness.settle()
+    assert harness.reconcile_counts()["bundle"] == before + 1
 
 
-def test_the_first_failure_after_a_spec_change_is_reported_in_ready(house: Harness) -> None:
+def test_the_first_failure_after_a_spec_change_is_reported_in_ready(harness: Harness) -> None:
     """Otherwise the resource would appear not to have been reconciled."""
-    house.controllers["pool"].fault = RuntimeError("no such luck")
-    house.store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(ranking="weighted")))
-    house.settle()
-    assert house.ready(POOL).message == "cannot be reconciled, and is retried: RuntimeError: no such luck"
+    harness.controllers["pool"].fault = RuntimeError("no such luck")
+    harness.store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(ranking="weighted")))
+    harness.settle()
+    assert harness.ready(POOL).message == "failed to reconcile and will be retried: RuntimeError: no such luck"
 
 
-def test_a_repeated_failure_is_reported_in_ready_and_cleared_on_success(house: Harness) -> None:
-    controller = house.controllers["pool"]
+def test_a_repeated_failure_is_reported_in_ready_and_cleared_on_success(harness: Harness) -> None:
+    controller = harness.controllers["pool"]
     controller.fault = RuntimeError("no such luck")
-    house.store.write(lambda tx: queue.enqueue(tx, POOL))
-    house.settle()
-    assert house.ready(POOL).reason == "Fine"
-    house.clock.time += 5
-    house.settle()
-    ready = house.ready(POOL)
+    harness.store.write(lambda tx: queue.enqueue(tx, POOL))
+    harness.settle()
+    assert harness.ready(POOL).reason == "Fine"
+    harness.clock.time += 5
+    harness.settle()
+    ready = harness.ready(POOL)
     assert (ready.status, ready.reason) == ("False", "ReconcileFailed")
-    assert ready.message == "cannot be reconciled, and is retried: RuntimeError: no such luck"
+    assert ready.message == "failed to reconcile and will be retried: RuntimeError: no such luck"
     controller.fault = None
-    house.clock.time += 5
-    house.settle()
-    assert house.ready(POOL).reason == "Fine"
+    harness.clock.time += 5
+    harness.settle()
+    assert harness.ready(POOL).reason == "Fine"
 
 
 class UnusedDriver:
@@ -186,16 +186,16 @@ class UnusedDriver:
         raise AssertionError("unexpected call to apply")
 
 
-def test_a_hold_prevents_effects_from_being_claimed(house: Harness) -> None:
-    fleet = Fleet(house.store)
+def test_a_hold_prevents_effects_from_being_claimed(harness: Harness) -> None:
+    fleet = Fleet(harness.store)
     fleet.hydrate()
     workers = EffectWorkers(
-        house.store, FleetDomain(fleet, house.clock), house.clock, UnusedDriver(), started_at=1000.0
+        harness.store, FleetDomain(fleet, harness.clock), harness.clock, UnusedDriver(), started_at=1000.0
     )
     effect = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
-    house.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
-    house.store.write(lambda tx: pauses.hold_effects(tx, "a storm", "ana"))
-    assert house.store.write(lambda tx: workers._take(tx, 8)) == ()
-    assert house.store.write(pauses.resume_effects) is True
-    (claimed,) = house.store.write(lambda tx: workers._take(tx, 8))
+    harness.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
+    harness.store.write(lambda tx: pauses.hold_effects(tx, "a storm", "ana"))
+    assert harness.store.write(lambda tx: workers._take(tx, 8)) == ()
+    assert harness.store.write(pauses.resume_effects) is True
+    (claimed,) = harness.store.write(lambda tx: workers._take(tx, 8))
     assert claimed.record.key == "start/1/1"

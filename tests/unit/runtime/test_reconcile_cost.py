@@ -41,13 +41,13 @@ class Cycle:
         self.store.write(lambda tx: [queue.remove(tx, key) for key in KEYS])
         fleet = Fleet(self.store)
         fleet.hydrate()
-        self._passes = ReconcileLoop(
+        self._loop = ReconcileLoop(
             self.store, FleetDomain(fleet, clock), clock, {"pool": OneEffect()}, started_at=1000.0
         )
         self._workers = EffectWorkers(
             self.store, FleetDomain(fleet, clock), clock, InstantDriver(), workers=16, started_at=1000.0
         )
-        self._passes.start()
+        self._loop.start()
         self._workers.start()
 
     def run(self) -> None:

@@ -94,12 +94,12 @@ def world(tmp_path: Path):
     fleet = Fleet(store)
     fleet.hydrate()
     controller = Scripted()
-    passes = ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": controller}, started_at=1000.0)
+    loop = ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": controller}, started_at=1000.0)
     driver = Driver(store)
     workers = EffectWorkers(store, FleetDomain(fleet, clock), clock, driver, started_at=1000.0)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     yield SimpleNamespace(
-        clock=clock, store=store, fleet=fleet, controller=controller, passes=passes, driver=driver, workers=workers
+        clock=clock, store=store, fleet=fleet, controller=controller, loop=loop, driver=driver, workers=workers
     )
     store.close()
 
@@ -187,15 +187,15 @@ def test_a_failed_capacity_guard_stores_nothing_and_excludes_the_node(world) -> 
 
     world.controller.decision = decide
     run(world)
-    assert [dict(facts.excluded) for facts in world.controller.seen] == [{}, {"n": "n has not enough free vcpu"}]
-    assert (effect(world), pool(world).status.conditions[0].message) == (None, "n has not enough free vcpu")
+    assert [dict(facts.excluded) for facts in world.controller.seen] == [{}, {"n": "n does not have enough free vcpu"}]
+    assert (effect(world), pool(world).status.conditions[0].message) == (None, "n does not have enough free vcpu")
     assert world.fleet.view.claim("a") is None
 
 
 @pytest.mark.req("P124", "P126", "P17")
-@pytest.mark.parametrize("most", [1, 3, 5])
-def test_after_max_attempts_the_conflicts_are_reported_and_the_key_is_requeued(world, most: int) -> None:
-    world.fleet.scheduling = Scheduling(max_attempts=most)
+@pytest.mark.parametrize("max_attempts", [1, 3, 5])
+def test_after_max_attempts_the_conflicts_are_reported_and_the_key_is_requeued(world, max_attempts: int) -> None:
+    world.fleet.scheduling = Scheduling(max_attempts=max_attempts)
     names = iter("abcdefg")
 
     def decide(_resource, facts):
@@ -208,8 +208,8 @@ def test_after_max_attempts_the_conflicts_are_reported_and_the_key_is_requeued(w
 
     world.controller.decision = decide
     run(world)
-    assert pool(world).status.conditions[0].message == f"{most}: {list('abcdefg')[:most]}"
-    assert (len(world.controller.seen), row(world).available_at, row(world).errors) == (most + 1, 1000.0, 0)
+    assert pool(world).status.conditions[0].message == f"{max_attempts}: {list('abcdefg')[:max_attempts]}"
+    assert (len(world.controller.seen), row(world).available_at, row(world).errors) == (max_attempts + 1, 1000.0, 0)
 
 
 def test_a_controller_that_ignores_conflicts_is_requeued_immediately(world) -> None:
@@ -367,7 +367,7 @@ def test_keys_enqueued_by_a_reconcile_run_in_the_same_commit(world) -> None:
     world.controller.decision = lambda pool, _f: Decision(READY, enqueue=others if pool.ref == POOL else ())
     world.store.write(lambda tx: [resources.create(tx, ref, a_pool()) for ref in others])
     world.store.write(lambda tx: [queue.remove(tx, ref) for ref in (POOL, *others)])
-    passes = ReconcileLoop(
+    loop = ReconcileLoop(
         world.store,
         FleetDomain(world.fleet, FrozenClock()),
         FrozenClock(),
@@ -375,7 +375,7 @@ def test_keys_enqueued_by_a_reconcile_run_in_the_same_commit(world) -> None:
         max_per_tx=3,
         started_at=1000.0,
     )
-    world.store.add_commit_hook(passes)
+    world.store.add_commit_hook(loop)
     before = world.store.writer.commits
     world.store.write(lambda tx: queue.enqueue(tx, POOL))
     assert (len(world.controller.seen), row(world).name, world.store.writer.commits - before) == (3, "c", 1)
@@ -496,7 +496,7 @@ def test_an_observation_holds_no_snapshot_while_it_waits_for_its_provider(world)
 
 @pytest.mark.req("T35")
 @pytest.mark.parametrize(
-    ("answer", "state", "words"),
+    ("answer", "state", "message"),
     [
         (Rejected("full", "JOB_REJECTED_NO_CAPACITY"), "rejected", "full"),
         (Deferred("throttled", 9.0), "pending", "throttled"),
@@ -504,12 +504,12 @@ def test_an_observation_holds_no_snapshot_while_it_waits_for_its_provider(world)
         (RuntimeError("boom"), "indeterminate", "RuntimeError: boom"),
     ],
 )
-def test_the_result_or_exception_of_apply_is_stored(world, answer, state, words) -> None:
+def test_the_result_or_exception_of_apply_is_stored(world, answer, state, message) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     world.driver.applied = answer
     attempt(world)
-    assert (effect(world).state, effect(world).error) == (state, words)
+    assert (effect(world).state, effect(world).error) == (state, message)
 
 
 @pytest.mark.req("T37")
@@ -612,7 +612,7 @@ def test_every_reconcile_logs_one_line_with_its_outcome(world) -> None:
     ]
 
 
-@pytest.mark.parametrize(("answer", "level"), [(Applied("i-1"), "debug"), (Rejected("no room"), "info")])
+@pytest.mark.parametrize(("answer", "level"), [(Applied("i-1"), "debug"), (Rejected("no capacity"), "info")])
 def test_only_failed_effects_are_logged_at_info_level(world, answer, level) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)

@@ -52,7 +52,7 @@ class Harness(NamedTuple):
 
 
 @pytest.fixture
-def room(tmp_path: Path):
+def harness(tmp_path: Path):
     clock = MonotonicClock()
     store = Store.open(tmp_path, clock, WATCHES)
     for name in ("node-a", "node-b"):
@@ -62,75 +62,75 @@ def room(tmp_path: Path):
     store.close()
 
 
-def test_only_the_silent_node_is_enqueued_and_only_once(room: Harness) -> None:
-    room.hello("node-a")
-    room.hello("node-b")
-    room.clock.advance(10)
-    room.store.write(lambda tx: nodes.heartbeat(tx, "node-b"))
-    room.clock.advance(4.5)
-    assert (room.detector.enqueue_silent_nodes(), room.ready_keys()) == ((), [])
-    room.clock.advance(1)
-    assert (room.detector.enqueue_silent_nodes(), room.ready_keys()) == (("node-a",), ["node-a"])
-    room.clock.advance(1)
-    assert room.detector.enqueue_silent_nodes() == ()
+def test_only_the_silent_node_is_enqueued_and_only_once(harness: Harness) -> None:
+    harness.hello("node-a")
+    harness.hello("node-b")
+    harness.clock.advance(10)
+    harness.store.write(lambda tx: nodes.heartbeat(tx, "node-b"))
+    harness.clock.advance(4.5)
+    assert (harness.detector.enqueue_silent_nodes(), harness.ready_keys()) == ((), [])
+    harness.clock.advance(1)
+    assert (harness.detector.enqueue_silent_nodes(), harness.ready_keys()) == (("node-a",), ["node-a"])
+    harness.clock.advance(1)
+    assert harness.detector.enqueue_silent_nodes() == ()
 
 
-def test_nothing_is_written_while_all_nodes_are_responding(room: Harness) -> None:
-    room.hello("node-a")
-    room.clock.advance(14)
-    with room.store.read() as tx:
+def test_nothing_is_written_while_all_nodes_are_responding(harness: Harness) -> None:
+    harness.hello("node-a")
+    harness.clock.advance(14)
+    with harness.store.read() as tx:
         before = queue.list_all(tx)
-    room.detector.enqueue_silent_nodes()
-    with room.store.read() as tx:
+    harness.detector.enqueue_silent_nodes()
+    with harness.store.read() as tx:
         assert queue.list_all(tx) == before == ()
 
 
-def test_each_node_uses_the_timeout_it_was_sent(room: Harness) -> None:
+def test_each_node_uses_the_timeout_it_was_sent(harness: Harness) -> None:
     """A node that an older server sent no timeout is covered by its own periodic reconciles."""
-    room.hello("node-a", silent_seconds=0.0)
-    room.hello("node-b", silent_seconds=40.0)
-    room.clock.advance(39.5)
-    assert room.detector.enqueue_silent_nodes() == ()
-    room.clock.advance(1)
-    assert room.detector.enqueue_silent_nodes() == ("node-b",)
+    harness.hello("node-a", silent_seconds=0.0)
+    harness.hello("node-b", silent_seconds=40.0)
+    harness.clock.advance(39.5)
+    assert harness.detector.enqueue_silent_nodes() == ()
+    harness.clock.advance(1)
+    assert harness.detector.enqueue_silent_nodes() == ("node-b",)
 
 
-def test_a_disconnected_node_also_times_out(room: Harness) -> None:
+def test_a_disconnected_node_also_times_out(harness: Harness) -> None:
     """After a server restart, every node is disconnected until its agent reconnects."""
-    room.hello("node-a")
-    room.store.write(nodes.restart_clocks)
-    room.clock.advance(15)
-    assert room.detector.enqueue_silent_nodes() == ("node-a",)
+    harness.hello("node-a")
+    harness.store.write(nodes.restart_clocks)
+    harness.clock.advance(15)
+    assert harness.detector.enqueue_silent_nodes() == ("node-a",)
 
 
-def test_a_node_without_a_resource_is_not_enqueued(room: Harness) -> None:
-    room.hello("gone")
-    room.clock.advance(15)
-    assert (room.detector.enqueue_silent_nodes(), room.ready_keys()) == (("gone",), [])
+def test_a_node_without_a_resource_is_not_enqueued(harness: Harness) -> None:
+    harness.hello("gone")
+    harness.clock.advance(15)
+    assert (harness.detector.enqueue_silent_nodes(), harness.ready_keys()) == (("gone",), [])
 
 
-def test_a_forward_clock_jump_restarts_every_timeout(room: Harness) -> None:
-    room.hello("node-a")
-    room.clock.advance(1)
-    room.detector.enqueue_silent_nodes()
-    room.clock.time += 3600.0
-    assert room.detector.enqueue_silent_nodes() == ()
-    room.clock.advance(14)
-    assert room.detector.enqueue_silent_nodes() == ()
-    room.clock.advance(1)
-    assert room.detector.enqueue_silent_nodes() == ("node-a",)
+def test_a_forward_clock_jump_restarts_every_timeout(harness: Harness) -> None:
+    harness.hello("node-a")
+    harness.clock.advance(1)
+    harness.detector.enqueue_silent_nodes()
+    harness.clock.time += 3600.0
+    assert harness.detector.enqueue_silent_nodes() == ()
+    harness.clock.advance(14)
+    assert harness.detector.enqueue_silent_nodes() == ()
+    harness.clock.advance(1)
+    assert harness.detector.enqueue_silent_nodes() == ("node-a",)
 
 
-def test_a_backward_clock_jump_does_not_hide_a_silent_node(room: Harness) -> None:
-    room.clock.advance(3600)
-    room.detector.enqueue_silent_nodes()
-    room.clock.time -= 3600.0
-    room.detector.enqueue_silent_nodes()
-    room.hello("node-a")
-    room.clock.advance(14)
-    assert room.detector.enqueue_silent_nodes() == ()
-    room.clock.advance(1)
-    assert room.detector.enqueue_silent_nodes() == ("node-a",)
+def test_a_backward_clock_jump_does_not_hide_a_silent_node(harness: Harness) -> None:
+    harness.clock.advance(3600)
+    harness.detector.enqueue_silent_nodes()
+    harness.clock.time -= 3600.0
+    harness.detector.enqueue_silent_nodes()
+    harness.hello("node-a")
+    harness.clock.advance(14)
+    assert harness.detector.enqueue_silent_nodes() == ()
+    harness.clock.advance(1)
+    assert harness.detector.enqueue_silent_nodes() == ("node-a",)
 
 
 @settings(max_examples=25, deadline=None)
@@ -154,12 +154,12 @@ def test_every_silent_node_is_detected_by_the_next_check(tmp_path_factory, steps
     store.close()
 
 
-def test_a_clock_jump_is_recorded_as_a_pool_event(room: Harness) -> None:
-    room.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    room.detector.enqueue_silent_nodes()
-    room.clock.time -= 3600
+def test_a_clock_jump_is_recorded_as_a_pool_event(harness: Harness) -> None:
+    harness.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    harness.detector.enqueue_silent_nodes()
+    harness.clock.time -= 3600
     for _ in range(2):
-        room.detector.enqueue_silent_nodes()
-    with room.store.read() as tx:
+        harness.detector.enqueue_silent_nodes()
+    with harness.store.read() as tx:
         jumps = [event for event in events.list_for(tx, POOL) if event.type == "ClockChanged"]
-    assert [(event.message, event.count) for event in jumps] == [("the clock of the server was set back by 1h", 1)]
+    assert [(event.message, event.count) for event in jumps] == [("the server's clock was set back by 1h", 1)]

@@ -76,7 +76,7 @@ def test_a_concurrently_consumed_spare_is_not_terminated(store):
     with pytest.raises(InsufficientCapacity):
         decide(store, termination)
     decide(store, Decision(claims=(Release(CLAIM.id),)))
-    with pytest.raises(InsufficientCapacity, match="has had a job"):
+    with pytest.raises(InsufficientCapacity, match="has run a job"):
         decide(store, termination)
     with store.read() as tx:
         assert not resources.contains(tx, Ref("drain", "m1"))

@@ -76,7 +76,7 @@ def test_a_terminating_node_cannot_be_uncordoned(tmp_path):
     terminating = NodeStatus(provider_id="eu/i-1", terminate=Terminate(issued_at=1_000.0, reason="drained"))
     store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=terminating))
     store.write(lambda tx: drains.request(tx, "m1", {}))
-    with pytest.raises(Problem, match="its instance was requested at 1970-01-01T00:16:40Z"):
+    with pytest.raises(Problem, match="instance termination was requested at 1970-01-01T00:16:40Z"):
         store.write(lambda tx: uncordon(tx, "m1", WriteOptions("test"), "ana", abort_moves=True))
     with store.read() as tx:
         assert ledger.blocks(tx, "m1") == ("draining",)

@@ -49,14 +49,14 @@ def findings(store: Store, *strays: Instance) -> list[tuple[str, str, str]]:
 def test_a_process_without_a_job_is_reported(full: Store) -> None:
     stray = Instance("u9", "i9", "primary", "n", 1, "running", pid=9, job="old.primary.j")
     assert findings(full, stray) == [
-        ("unowned", "n", "job/old/primary/j runs as i9, pid 9, but its job does not exist (uid u9)")
+        ("unowned", "n", "job/old/primary/j is running as i9, pid 9, but its job does not exist (uid u9)")
     ]
 
 
 def test_a_disconnected_node_is_reported_unless_it_is_abandoned(full: Store) -> None:
     assert findings(full) == []
     full.write(lambda tx: nodes.set_connected(tx, "n", connected=False))
-    assert findings(full) == [("unheard", "n", "not compared: its agent is not connected")]
+    assert findings(full) == [("unheard", "n", "not checked: its agent is not connected")]
 
     def give_up(tx: Any) -> None:
         node = resources.get(tx, Ref("node", "n"))
@@ -76,8 +76,8 @@ def test_jobs_without_allocations_and_allocations_without_jobs_are_reported(full
 
     full.write(write)
     assert findings(full) == [
-        ("idle", "n", "capacity is claimed for job/b/primary/j, which does not run there"),
-        ("unclaimed", "n", "job/b/primary/j runs as i2, pid 8, but has no allocation"),
+        ("idle", "n", "capacity is claimed for job/b/primary/j, which is not running there"),
+        ("unclaimed", "n", "job/b/primary/j is running as i2, pid 8, but has no allocation"),
     ]
 
 

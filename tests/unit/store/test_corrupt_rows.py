@@ -30,7 +30,7 @@ def fill(store: Store) -> None:
 
 
 @pytest.fixture
-def rotten(tmp_path: Path) -> Path:
+def corrupt_database(tmp_path: Path) -> Path:
     """A data directory whose pool row has one altered character. The SQLite file is structurally intact."""
     store = Store.open(tmp_path, FakeClock(), WATCHES)
     fill(store)
@@ -40,13 +40,13 @@ def rotten(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_corrupt_row_is_reported_without_a_server(rotten: Path) -> None:
+def test_a_corrupt_row_is_reported_without_a_server(corrupt_database: Path) -> None:
     message = "1 resource is corrupt: pool/local; restore a backup with rmctl restore"
-    assert diagnosis.check(rotten) == ("FAIL", message)
+    assert diagnosis.check(corrupt_database) == ("FAIL", message)
 
 
-def test_a_corrupt_row_is_reported_while_a_server_is_running(rotten: Path) -> None:
-    store = Store.open(rotten, FakeClock(), WATCHES)
+def test_a_corrupt_row_is_reported_while_a_server_is_running(corrupt_database: Path) -> None:
+    store = Store.open(corrupt_database, FakeClock(), WATCHES)
     with store.read() as tx:
         facts = diagnosis.content(tx)
     store.close()
@@ -63,8 +63,8 @@ def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
     assert diagnosis.check(tmp_path)[0] == "ok"
 
 
-def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(rotten: Path) -> None:
-    command = [sys.executable, "-m", "rmctl", "server", "--data", str(rotten)]
+def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(corrupt_database: Path) -> None:
+    command = [sys.executable, "-m", "rmctl", "server", "--data", str(corrupt_database)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     message = "rmctl: error: pool/local: stored row does not match its checksum: rmctl doctor --data"
     assert result.returncode == 5
@@ -96,9 +96,9 @@ def test_a_database_with_an_unmerged_wal_is_rejected_as_a_backup(tmp_path: Path)
     for suffix in ("", "-wal"):
         shutil.copy(live / f"state.db{suffix}", copy / f"state.db{suffix}")
     store.close()
-    with pytest.raises(Refused, match=r"the last writes are in state\.db-wal beside it"):
+    with pytest.raises(Refused, match=r"the latest writes are still in state\.db-wal"):
         backups.verify(copy / "state.db")
-    with pytest.raises(Refused, match="the last writes are in"):
+    with pytest.raises(Refused, match="the latest writes are still in"):
         restore.restore(copy / "state.db", tmp_path / "new", by="me", now=1.0)
     assert not (tmp_path / "new").exists()
 

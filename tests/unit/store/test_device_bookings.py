@@ -24,7 +24,7 @@ def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **m
 
 
 @pytest.fixture(autouse=True)
-def room(store: Store) -> None:
+def node_capacity(store: Store) -> None:
     store.write(lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2000)}))
     store.write(lambda tx: device_bookings.set_devices(tx, "n", GPUS))
 
@@ -132,7 +132,7 @@ def test_each_guard_rejects_independently(store: Store) -> None:
         "n is no longer schedulable",
         "device gpu-0 of n is unhealthy or cannot be booked",
         "device gpu-0 of n is already booked",
-        "n has not enough free vcpu",
+        "n does not have enough free vcpu",
     ]
     reserve(store, allocation)
 

@@ -72,7 +72,9 @@ def test_a_new_effect_is_fully_recorded_as_pending(store: Store, owner: Resource
 )
 def test_a_key_belongs_to_one_request(store: Store, owner: Resource, other: Effect, field: str) -> None:
     recorded = record(store, owner)
-    with pytest.raises(EffectMismatch, match=f"^start/1/1 is already recorded with another {field}: use another key$"):
+    with pytest.raises(
+        EffectMismatch, match=f"^start/1/1 is already recorded with a different {field}: use a new key$"
+    ):
         record(store, owner, other)
     assert find_effect(store, owner) == recorded
 
@@ -101,7 +103,7 @@ def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: R
     ("answer", "state", "ref", "error"),
     [
         (Applied("i-1"), "applied", "i-1", None),
-        (Rejected("no room", "JOB_REJECTED_NO_CAPACITY"), "rejected", None, "no room"),
+        (Rejected("no capacity", "JOB_REJECTED_NO_CAPACITY"), "rejected", None, "no capacity"),
         (Deferred("throttled", 7.0), "pending", None, "throttled"),
         (Unknown("timed out"), "indeterminate", None, "timed out"),
     ],

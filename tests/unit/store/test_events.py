@@ -18,7 +18,7 @@ from tests.support.fake_environment import FakeClock
 def test_an_oversized_payload_is_rejected_with_the_limit(store):
     def add_payload(letters: int) -> None:
         payload = {"x": "y" * (letters - len('{"x":""}'))}
-        store.write(lambda tx: events.add(tx, Ref("pool", "p"), "u", Event("Told", "message", payload=payload)))
+        store.write(lambda tx: events.add(tx, Ref("pool", "p"), "u", Event("Observed", "message", payload=payload)))
 
     add_payload(65536)
     with pytest.raises(TooLarge, match=r"^event payload is 65537 bytes, limit is 65536$"):

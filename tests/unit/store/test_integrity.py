@@ -59,7 +59,7 @@ def test_a_dangling_reference_is_detected(whole: Store) -> None:
 
     with pytest.raises(Rollback) as caught:
         whole.write(orphan)
-    assert caught.value.args[0] == [("reference", "labels", "row 1 refers to a missing row of resources")]
+    assert caught.value.args[0] == [("reference", "labels", "row 1 refers to a missing row in resources")]
 
 
 class Rollback(Exception):

@@ -18,7 +18,7 @@ def an_allocation(id_: str = "a", node: str = "n", **more) -> Allocation:
 
 
 @pytest.fixture(autouse=True)
-def room(store: Store) -> None:
+def node_capacity(store: Store) -> None:
     store.write(
         lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2900), "cores": (4, 4), "memory": (100, 100)})
     )
@@ -38,7 +38,7 @@ def test_the_last_unit_is_claimed_and_the_next_is_rejected(store: Store) -> None
     for number in range(29):
         reserve(store, an_allocation(str(number), capacity_milli=100))
     before = state(store)
-    with pytest.raises(InsufficientCapacity, match="n has not enough free vcpu"):
+    with pytest.raises(InsufficientCapacity, match="n does not have enough free vcpu"):
         reserve(store, an_allocation("30", capacity_milli=100))
     assert state(store) == before
 

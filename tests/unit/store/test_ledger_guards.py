@@ -171,8 +171,8 @@ def tables(lines: list[str]) -> list[str]:
     Ignores the initial check for an existing claim, and the queries for time-bounded claims.
     """
     touching = [line for line in lines[1:] if TIMED not in line]
-    words = [re.findall(r"(?:FROM|INTO|UPDATE) (\w+)", line)[0] for line in touching]
-    return [word for word in dict.fromkeys(words) if word in TABLES]
+    names = [re.findall(r"(?:FROM|INTO|UPDATE) (\w+)", line)[0] for line in touching]
+    return [name for name in dict.fromkeys(names) if name in TABLES]
 
 
 @pytest.mark.req("P47")
@@ -219,7 +219,7 @@ def test_planner_ledger_and_rollup_round_capacity_alike(store: Store) -> None:
             ledger.rollup(tx, "local")["vcpu"][0],
         ) == (29, 29, 29, 29)
     assert rejection_reason(store, an_allocation(milli=29)) is None
-    assert rejection_reason(store, an_allocation(milli=30)) == "n has not enough free vcpu"
+    assert rejection_reason(store, an_allocation(milli=30)) == "n does not have enough free vcpu"
 
 
 @pytest.mark.req("P39", "PA27", "PD1")
@@ -234,7 +234,7 @@ def test_the_floor_is_exact_for_every_pair() -> None:
 @pytest.mark.req("P43")
 def test_the_ledger_decides_if_the_planner_is_out_of_date(store: Store) -> None:
     store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (10_000, 500)}))
-    assert rejection_reason(store, an_allocation(milli=501)) == "n has not enough free vcpu"
+    assert rejection_reason(store, an_allocation(milli=501)) == "n does not have enough free vcpu"
 
 
 @pytest.mark.req("P25")

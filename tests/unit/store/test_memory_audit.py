@@ -43,7 +43,7 @@ def test_a_healthy_server_has_no_findings(server: SingleThreadedServer) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "found"),
+    ("change", "expected"),
     [
         (update(tables.allocations).values(cores=9), ["allocations"]),
         (update(tables.instances).values(state="exited"), ["instances"]),
@@ -57,10 +57,10 @@ def test_a_healthy_server_has_no_findings(server: SingleThreadedServer) -> None:
         (update(tables.resources).values(owner=None), [str(JOB), "owned"]),
     ],
 )
-def test_an_externally_modified_row_is_detected(server: SingleThreadedServer, change: Any, found: list[str]) -> None:
+def test_an_externally_modified_row_is_detected(server: SingleThreadedServer, change: Any, expected: list[str]) -> None:
     with bypass_writer(server.store) as tx:
         tx.write(change)
-    assert differing(server.store) == found
+    assert differing(server.store) == expected
 
 
 def test_stale_negative_cache_entries_are_detected_in_every_batch(server: SingleThreadedServer) -> None:

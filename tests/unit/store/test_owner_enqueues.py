@@ -41,7 +41,7 @@ from tests.support.builders import a_bundle, a_job_entry, a_job_spec
 from tests.support.controllers_bundle import NOW, BundleStage
 from tests.support.fake_environment import FakeClock
 
-STARTING = condition("Ready", False, "Starting", "starts on n")
+STARTING = condition("Ready", False, "Starting", "is starting on n")
 CHANGED_VALUES: dict[str, Any] = {
     "phase": "dropped",
     "node": "other",

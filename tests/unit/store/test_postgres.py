@@ -87,7 +87,7 @@ def test_a_migration_waits_for_the_other_servers_to_stop(tmp_path: Path) -> None
     with closing(postgres.open_store(url, tmp_path / "old", Threads())) as old:
         old.write(lambda tx: servers.renew(tx, servers.Server(tx.server, "old", "", "", 0.0), 0))
         postgres.query(url, "UPDATE servers SET renewed_at = renewed_at + 3600")
-        with pytest.raises(Refused, match="to 9999 while servers use the database: stop old first"):
+        with pytest.raises(Refused, match="to 9999 while servers are using the database: stop old first"):
             postgres.open_store(url, tmp_path / "new", Threads(), later)
         old.write(servers.leave)
     postgres.open_store(url, tmp_path / "new", Threads(), later).close()
@@ -98,7 +98,7 @@ def test_a_migration_waits_for_the_other_servers_to_stop(tmp_path: Path) -> None
 
 @pytest.mark.parametrize(
     ("damage", "refusal"),
-    [("DELETE FROM changes", "has lost its newest changes"), ("DELETE FROM meta", "does not hold store")],
+    [("DELETE FROM changes", "has lost its latest changes"), ("DELETE FROM meta", "does not contain store")],
 )
 @pytest.mark.needs("postgres")
 def test_a_server_rejects_a_database_that_lost_data_since_shutdown(tmp_path: Path, damage: str, refusal: str) -> None:
@@ -114,7 +114,7 @@ def test_a_server_rejects_a_database_that_lost_data_since_shutdown(tmp_path: Pat
 def test_a_database_with_foreign_tables_is_rejected(tmp_path: Path) -> None:
     url = postgres.shared().create()
     postgres.query(url, "CREATE TABLE orders (id int)")
-    with pytest.raises(Refused, match="has tables of another program, such as orders"):
+    with pytest.raises(Refused, match="contains another program's tables, such as orders"):
         postgres.open_store(url, tmp_path, Threads())
 
 

@@ -115,7 +115,7 @@ def test_a_write_that_is_queued_behind_an_unconfirmed_commit_fails_and_the_store
             with pytest.raises(Failed):
                 store.write(count_up)
             assert not unconfirmed.done()
-        with pytest.raises(Failed, match="the database was lost during a write, which it may have stored"):
+        with pytest.raises(Failed, match="lost the database connection during a write, which may or may not be stored"):
             unconfirmed.result()
 
 
@@ -198,7 +198,7 @@ def test_an_open_connection_to_a_database_that_lacks_commits_serves_no_read(tmp_
         store.write(count_up)
         assert count(store) == 1
         postgres.query(url, "DELETE FROM commits")
-        with pytest.raises(Failed, match="lacks commits that this server has seen"):
+        with pytest.raises(Failed, match="is missing commits that this server has seen"):
             count(store)
 
 

@@ -145,7 +145,7 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: FakeClock) -> 
 
 @pytest.mark.req("T21", "T22", "T23", "T25", "CQ6")
 @pytest.mark.parametrize(
-    ("finish", "delay", "delay_if_woken", "errors"),
+    ("finish", "delay", "delay_if_enqueued", "errors"),
     [
         pytest.param(queue.settle, None, 0.0, 0, id="settle"),
         pytest.param(queue.release, 0.0, 0.0, 0, id="release"),
@@ -155,16 +155,16 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: FakeClock) -> 
         pytest.param(lambda tx, held: queue.fail(tx, held, 0.8), *[queue.MIN_RETRY_SECONDS] * 2, 1, id="fail-early"),
     ],
 )
-@pytest.mark.parametrize("woken", [False, True])
+@pytest.mark.parametrize("enqueued", [False, True])
 @pytest.mark.parametrize("leased", [False, True])
 def test_an_enqueue_during_a_reconcile_is_never_lost(
     store: Store,
     clock: FakeClock,
     finish: Callable[[Tx, QueueClaim], object],
     delay: float | None,
-    delay_if_woken: float,
+    delay_if_enqueued: float,
     errors: int,
-    woken: bool,
+    enqueued: bool,
     leased: bool,
 ) -> None:
     """Without an enqueue, the key is ready after `delay`, or is removed if `delay` is None."""
@@ -174,12 +174,12 @@ def test_an_enqueue_during_a_reconcile_is_never_lost(
 
     def reconcile(tx: Tx) -> None:
         (held,) = claims or queue.claim(tx, queue.DEFINED, 1, backoff)
-        if woken:
+        if enqueued:
             queue.enqueue(tx, KEY)
         finish(tx, held)
 
     store.write(reconcile)
-    stored, delay = row(store), delay_if_woken if woken else delay
+    stored, delay = row(store), delay_if_enqueued if enqueued else delay
     if delay is None:
         assert stored is None
     else:

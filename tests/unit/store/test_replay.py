@@ -144,7 +144,7 @@ def test_a_replay_is_rejected_if_its_pool_was_deleted_since_the_rehearsal(store)
     store.write(Apply([a_document("pool", "local")]))
     rehearsed = Apply(bundles(2)).rehearse(store)
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, POOL)))
-    with pytest.raises(Problem, match='no pool "local"'):
+    with pytest.raises(Problem, match='pool "local" not found'):
         store.write(rehearsed)
 
 

@@ -75,8 +75,8 @@ Store.open(Path(sys.argv[1]), Threads(), WATCHES, migrations=Path(sys.argv[2])).
 """
 
 
-def run(code: str, *words: Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", code, *map(str, words)]
+def run(code: str, *arguments: Path, **environment: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", code, *map(str, arguments)]
     return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
 
@@ -183,8 +183,8 @@ def test_a_deleted_wal_is_detected_and_a_restore_continues_without_it(data: Path
         with pytest.raises(Refused, match="it ends at revision 6, but revision 10 was stored") as error:
             Store.open(data, clock, WATCHES)
         assert diagnosis.check(data) == ("FAIL", str(error.value))
-    words = shlex.split(str(error.value).partition("To continue without them: ")[2])
-    assert words == ["rmctl", "restore", str(data / "state.db"), "--replace", "--data", str(data)]
+    arguments = shlex.split(str(error.value).partition("To continue without them: ")[2])
+    assert arguments == ["rmctl", "restore", str(data / "state.db"), "--replace", "--data", str(data)]
     restore.restore(data / "state.db", data, by="me", now=1.0, replace=True)
     for _ in range(2):
         store = Store.open(data, clock, WATCHES)
@@ -296,7 +296,7 @@ def test_a_restored_file_is_the_newest_backup(data: Path, clock: FakeClock, tmp_
 def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: FakeClock) -> None:
     (data / "backups").write_text("a file stands in the way")
     with pytest.raises(
-        Refused, match="cannot migrate the database from schema 0013 to 0014, because its backup failed"
+        Refused, match="cannot migrate the database from schema 0013 to 0014, because the backup failed"
     ):
         Store.open(data, clock, WATCHES, migrations=newer)
     assert schema(data) == "0013"

@@ -88,7 +88,7 @@ def test_the_recorded_kinds_decide_even_if_a_spec_fits_both(known: frozenset[str
 def test_two_custom_kinds_are_never_merged(old: Store) -> None:
     with bypass_writer(old) as tx:
         resources.create(tx, Ref("custom-migration", "other", "default"), {})
-    with pytest.raises(Refused, match="cannot store the custom kind migration, whose name is now built in"):
+    with pytest.raises(Refused, match="cannot rename the custom kind migration, whose name is now built in"):
         old.write(rename_shadowing_kinds)
     with old.read() as tx:
         assert "custom-alert" not in resources.stored_kinds(tx)

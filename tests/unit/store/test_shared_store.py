@@ -165,7 +165,7 @@ def test_a_server_that_stalls_with_the_lock_loses_its_transaction(a) -> None:
     [
         ("DELETE FROM commits", "has lost changes"),
         ("UPDATE commits SET server = 'other'", "has lost changes"),
-        ("UPDATE commits SET number = number + 100", "was away too long"),
+        ("UPDATE commits SET number = number + 100", "was offline too long"),
     ],
 )
 def test_a_server_stops_writing_if_its_last_commit_is_missing_from_the_log(a, damage: str, reason: str) -> None:

@@ -105,7 +105,7 @@ def test_a_truncated_database_is_rejected(tmp_path: Path, clock: FakeClock) -> N
 def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: FakeClock, lose) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     lose(tmp_path / "state.db")
-    with pytest.raises(Refused, match="is empty, though this directory holds store 0000"):
+    with pytest.raises(Refused, match="is empty, but this directory belongs to store 0000"):
         Store.open(tmp_path, clock, WATCHES)
     (tmp_path / "lock").unlink()
     Store.open(tmp_path, clock, WATCHES).close()

@@ -22,7 +22,7 @@ NOW = 1_000_000.0
 
 
 @pytest.fixture(autouse=True)
-def room(store: Store, clock: FakeClock) -> None:
+def node_capacity(store: Store, clock: FakeClock) -> None:
     clock.time = NOW
     store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "p"}))
@@ -72,16 +72,16 @@ def reserved_vcpu(store: Store) -> tuple[int, int]:
 )  # fmt: skip
 def test_amounts_are_claimed_for_a_half_open_window(store: Store, window, fits: bool) -> None:
     reason = try_reserve(store, a_booking("a", 3000, 100, 200), a_booking("b", 2000, *window))
-    assert reason == (None if fits else "n has not enough free vcpu")
+    assert reason == (None if fits else "n does not have enough free vcpu")
 
 
 def test_a_job_must_fit_alongside_every_future_reservation(store: Store) -> None:
     nights = [a_booking(f"night-{day}", 3000, day * 100, day * 100 + 50) for day in range(1, 8)]
     assert try_reserve(store, *nights, a_claim("a", 1000)) is None
     assert reserved_vcpu(store) == (4000, 4000)
-    assert try_reserve(store, a_claim("b", 1)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("b", 1)) == "n does not have enough free vcpu"
     store.write(lambda tx: ledger.release(tx, "a"))
-    assert try_reserve(store, a_claim("b", 1001)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("b", 1001)) == "n does not have enough free vcpu"
 
 
 def test_a_job_in_a_reservation_needs_no_additional_capacity(store: Store) -> None:
@@ -91,14 +91,14 @@ def test_a_job_in_a_reservation_needs_no_additional_capacity(store: Store) -> No
     assert try_reserve(store, a_claim("b", 1000, "gpu-0", inside="r-night", end=100)) == (
         "device gpu-0 of n is already booked"
     )
-    assert try_reserve(store, a_claim("c", 1)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("c", 1)) == "n does not have enough free vcpu"
     assert try_reserve(store, a_booking("next", 4000, 100, None, "gpu-0")) is None
 
 
 def test_usage_beyond_a_reservation_is_claimed_from_the_node(store: Store) -> None:
     gpu_only = a_booking("night", 0, -10, 100, "gpu-0")
     assert try_reserve(store, gpu_only, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
-    assert try_reserve(store, a_claim("b", 1001)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("b", 1001)) == "n does not have enough free vcpu"
     assert try_reserve(store, a_claim("b", 1000)) is None
 
 
@@ -106,7 +106,7 @@ def test_a_job_keeps_its_window_if_its_reservation_is_deleted(store: Store) -> N
     night, job = a_booking("night", 4000, -10, 100, "gpu-0"), a_claim("a", 3000, "gpu-0", inside="r-night", end=100)
     try_reserve(store, night, job)
     store.write(lambda tx: ledger.release(tx, night.id))
-    assert try_reserve(store, a_booking("b", 2000, 0, 50)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_booking("b", 2000, 0, 50)) == "n does not have enough free vcpu"
     assert try_reserve(store, a_booking("b", 1000, 0, 50, "gpu-0")) == "device gpu-0 of n is already booked"
     assert try_reserve(store, a_booking("b", 1000, 0, 50)) is None
 
@@ -115,7 +115,7 @@ def test_a_job_that_has_outlived_its_window_still_blocks_new_claims(store: Store
     try_reserve(store, a_booking("night", 4000, -10, 100), a_claim("a", 3000, inside="r-night", end=100))
     store.write(lambda tx: ledger.release(tx, "r-night.1.0"))
     clock.time = NOW + 100
-    assert try_reserve(store, a_claim("b", 2000)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("b", 2000)) == "n does not have enough free vcpu"
     assert try_reserve(store, a_booking("later", 4000, 101, None)) is None
 
 

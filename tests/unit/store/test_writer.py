@@ -258,7 +258,7 @@ def test_a_write_is_stored_once_even_if_a_listener_fails(store: Store) -> None:
 
 def test_writes_succeed_after_a_listener_has_failed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write in the failed batch receives the error."""
-    monkeypatch.setattr("rmctl.controllers.runtime.environment.AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("rmctl.controllers.runtime.environment.RESTART_DELAY_SECONDS", 0.0)
     faults = iter([LookupError("a listener's fault")])
 
     def fault(notes):
