@@ -163,7 +163,7 @@ def test_an_outranked_job_does_not_report_its_new_spec_as_observed(pool, monkeyp
 
     def change_spec_and_free_capacity(tx):
         job = resources.get(tx, ref)
-        resources.replace(tx, job, spec=job.spec.model_copy(update={"command": ("other",)}))
+        resources.replace(tx, job, document={**job.document, "command": ["other"]})
         pool.release(tx)
 
     pool.store.write(change_spec_and_free_capacity)
