@@ -103,7 +103,7 @@ class QueueAndResources(RuleBasedStateMachine):
         claim = self.owner.get(ref)
         return claim is not None and claim.expires_at > CLOCK.time
 
-    def wake(self, ref: Ref) -> None:
+    def record_enqueue(self, ref: Ref) -> None:
         self.enqueued_at[ref] = CLOCK.time
 
     @rule(ref=KEYS, document=DOCUMENTS)
@@ -114,7 +114,7 @@ class QueueAndResources(RuleBasedStateMachine):
             write(lambda tx: resources.create(tx, ref, document, finalizers=(FINALIZER,)))
             assert known is None
             self.known[ref] = ModelResource(document)
-            self.wake(ref)
+            self.record_enqueue(ref)
             return
         assert known is not None
         replace = partial(resources.replace, resource=existing, document=document)
@@ -127,7 +127,7 @@ class QueueAndResources(RuleBasedStateMachine):
             assert stored is existing
         else:
             known.document, known.generation = document, known.generation + 1
-            self.wake(ref)
+            self.record_enqueue(ref)
         assert stored.generation == known.generation
 
     @rule(ref=KEYS)
@@ -137,12 +137,12 @@ class QueueAndResources(RuleBasedStateMachine):
             write(partial(resources.request_deletion, resource=existing))
         if existing is not None and not self.known[ref].deleting:
             self.known[ref].deleting = True
-            self.wake(ref)
+            self.record_enqueue(ref)
 
     @rule(ref=KEYS)
     def poke(self, ref: Ref) -> None:
         write(partial(queue.enqueue, ref=ref))
-        self.wake(ref)
+        self.record_enqueue(ref)
 
     @rule(seconds=st.sampled_from([0.1, 1.0, 5.0, 31.0, LEASE_SECONDS]))
     def tick(self, seconds: float) -> None:
@@ -180,11 +180,11 @@ class QueueAndResources(RuleBasedStateMachine):
             return None
 
         held = write(reconcile)
-        self.wake(ref)
+        self.record_enqueue(ref)
         self._record_claims([] if held is None else [held.claim])
         if held is not None:
             if during:
-                self.wake(held.claim.ref)
+                self.record_enqueue(held.claim.ref)
             self.ended[held.claim.ref] = CLOCK.time
             self._update_model(held.claim.ref, held, how)
 

@@ -99,9 +99,9 @@ def test_a_failure_that_cannot_be_stored_does_not_block_other_keys(
     monkeypatch.setattr(outcomes, "record_failure", malformed)
     harness.store.write(lambda tx: resources.create(tx, BAD, a_pool()))
     harness.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
-    harness.reconciler.start()
+    harness.loop.start()
     until_settled(harness, GOOD)
-    harness.reconciler.stop()
+    harness.loop.stop()
     with harness.store.read() as tx:
         (row,) = queue.list_all(tx)
     assert (row.name, row.errors, row.available_at > harness.clock.time) == ("bad", 1, True)
@@ -121,9 +121,9 @@ def test_reconciling_resumes_after_a_failed_transaction(harness: Any, monkeypatc
     monkeypatch.setattr("rmctl.controllers.runtime.reconcile_loop.WRITE_ERROR_BACKOFF_SECONDS", 0.01)
     harness.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     harness.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
-    harness.reconciler.start()
+    harness.loop.start()
     until_settled(harness, GOOD)
-    harness.reconciler.stop()
+    harness.loop.stop()
 
 
 @pytest.mark.req("T34")

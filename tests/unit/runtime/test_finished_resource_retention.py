@@ -66,27 +66,27 @@ def harness(tmp_path: Path):
 
 
 def test_a_job_retains_its_active_and_five_newest_finished_migrations(harness: Harness) -> None:
-    harness.migration("in-progress", outcome=None)
+    harness.migration("running", outcome=None)
     for number in range(7):
         harness.clock.time += 1.0
         harness.migration(f"m{number}", outcome="aborted" if number % 2 else "done")
     harness.migration("other-job", job="a/backup/b")
-    assert harness.remaining() == ["m2", "m3", "m4", "m5", "m6", "other-job", "in-progress"]
+    assert harness.remaining() == ["m2", "m3", "m4", "m5", "m6", "other-job", "running"]
 
 
 def test_finished_resources_are_deleted_after_a_day(harness: Harness) -> None:
     harness.migration("old")
-    harness.migration("in-progress", outcome=None)
+    harness.migration("running", outcome=None)
     harness.add("drain", "node-a", {"node": "node-a", "cancel": {"reason": "x"}}, cancelled=True)
     harness.add("drain", "node-b", {"node": "node-b"}, phase="waiting")
     harness.add("interruption", "node-c", {"node": "node-c"}, outcome="lapsed")
     harness.add("interruption", "node-d", {"node": "node-d"})
     harness.clock.time += DAY_SECONDS - 1
     harness.migration("new", job="x/primary/y")
-    assert harness.remaining() == ["new", "old", "in-progress", "node-a", "node-b", "node-c", "node-d"]
+    assert harness.remaining() == ["new", "old", "running", "node-a", "node-b", "node-c", "node-d"]
     harness.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause="drain/node-a"))
     harness.clock.time += 2
-    assert harness.remaining() == ["new", "in-progress", "node-b", "node-d"]
+    assert harness.remaining() == ["new", "running", "node-b", "node-d"]
 
 
 def test_a_drain_is_retained_while_its_node_is_cordoned(harness: Harness) -> None:

@@ -131,7 +131,8 @@ def test_a_pause_changes_only_the_ready_condition(harness: Harness) -> None:
     assert [(entry.type, entry.status) for entry in bundle.status.conditions] == [("Ready", "False"), ("Other", "True")]
     assert harness.ready(BUNDLE).message == "is paused: a look. Run `rmctl resume bundle/ch-1` to resume it"
     assert (
-        harness.ready(JOB).message == "is paused with bundle/ch-1: a look. Run `rmctl resume bundle/ch-1` to resume it"
+        harness.ready(JOB).message
+        == "is paused along with bundle/ch-1: a look. Run `rmctl resume bundle/ch-1` to resume it"
     )
     version = bundle.resource_version
     harness.store.write(lambda tx: queue.enqueue(tx, BUNDLE))
@@ -195,7 +196,7 @@ def test_a_hold_prevents_effects_from_being_claimed(harness: Harness) -> None:
     effect = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
     harness.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
     harness.store.write(lambda tx: pauses.hold_effects(tx, "a storm", "ana"))
-    assert harness.store.write(lambda tx: workers._take(tx, 8)) == ()
+    assert harness.store.write(lambda tx: workers._claim(tx, 8)) == ()
     assert harness.store.write(pauses.resume_effects) is True
-    (claimed,) = harness.store.write(lambda tx: workers._take(tx, 8))
+    (claimed,) = harness.store.write(lambda tx: workers._claim(tx, 8))
     assert claimed.record.key == "start/1/1"

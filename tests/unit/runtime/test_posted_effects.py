@@ -33,7 +33,7 @@ class PostingDriver:
     provider = "agents"
     creates = frozenset({"StartJob"})
     safe: ClassVar[dict[str, str]] = {"StartJob": "token"}
-    answer_seconds = 20.0
+    timeout_seconds = 20.0
 
     def __init__(self) -> None:
         self.posted: dict[str, Callable[[ApplyResult], None]] = {}
@@ -44,11 +44,11 @@ class PostingDriver:
     def apply(self, effect: EffectRecord) -> ApplyResult:
         raise AssertionError("unexpected blocking call to apply")
 
-    def post(self, effect: EffectRecord, answered: Callable[[ApplyResult], None]) -> ApplyResult | None:
-        self.posted[effect.key] = answered
+    def post(self, effect: EffectRecord, on_response: Callable[[ApplyResult], None]) -> ApplyResult | None:
+        self.posted[effect.key] = on_response
         return None
 
-    def give_up(self, effect: EffectRecord) -> ApplyResult:
+    def time_out(self, effect: EffectRecord) -> ApplyResult:
         return Unknown("late")
 
 
@@ -76,7 +76,7 @@ class Harness:
 
     def states(self) -> dict[str, int]:
         """Stores all pending results, and returns the number of commands in each state."""
-        self.workers._give_up_late()
+        self.workers._time_out_overdue()
         self.workers._store_all(self.workers._drain_results())
         with self.store.read() as tx:
             states = [record.state for record in effects.list_of(tx, resources.get(tx, Ref("pool", "local")).uid)]

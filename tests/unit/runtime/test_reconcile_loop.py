@@ -111,7 +111,7 @@ def claim(world):
 
 def run(world) -> None:
     """Reconciles the key once. The key must be ready."""
-    assert reconcile_next(world.store, world.reconciler)
+    assert reconcile_next(world.store, world.loop)
 
 
 def attempt(world) -> None:
@@ -330,8 +330,8 @@ def test_an_invalid_decision_fails_the_reconcile_and_stores_nothing(world, decis
 @pytest.mark.req("T23")
 def test_a_stopped_loop_leaves_ready_keys_in_the_queue(world) -> None:
     world.store.write(lambda tx: queue.remove(tx, POOL))
-    world.reconciler.start()
-    world.reconciler.stop()
+    world.loop.start()
+    world.loop.stop()
     world.store.write(lambda tx: resources.create(tx, Ref("pool", "other"), a_pool()))
     with world.store.read() as tx:
         rows = {(entry.name, entry.errors, entry.expires_at, entry.available_at) for entry in queue.list_all(tx)}
@@ -570,13 +570,13 @@ def test_an_unstarted_effect_is_cancelled_when_its_owner_is_deleted(world) -> No
 def test_the_loop_reconciles_all_ready_keys_and_stops(world) -> None:
     for name in "abcdef":
         world.store.write(lambda tx, name=name: resources.create(tx, Ref("pool", name), a_pool()))
-    world.reconciler.start()
+    world.loop.start()
     done = world.clock.signal()
     world.store.subscribe(lambda _notes: done.set())
     while row(world) is not None:
         done.wait(0.05)
         done.clear()
-    world.reconciler.stop()
+    world.loop.stop()
     with world.store.read() as tx:
         assert {p.status.observed_generation for p in resources.list_all(tx, "pool")} == {1}
 

@@ -66,7 +66,7 @@ def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
 def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(corrupt_database: Path) -> None:
     command = [sys.executable, "-m", "rmctl", "server", "--data", str(corrupt_database)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
-    message = "rmctl: error: pool/local: stored row does not match its checksum: rmctl doctor --data"
+    message = "rmctl: error: pool/local: stored row does not match its checksum; run rmctl doctor --data"
     assert result.returncode == 5
     assert result.stderr.splitlines()[-1].startswith(message)
 

@@ -54,7 +54,7 @@ def test_a_blocked_node_rejects_claims(store: Store) -> None:
 def test_a_port_is_claimed_once_and_a_failed_claim_changes_nothing(store: Store) -> None:
     reserve(store, an_allocation("a", ports=("80/tcp",)))
     before = state(store)
-    with pytest.raises(InsufficientCapacity, match="port 80/tcp of n is already in use"):
+    with pytest.raises(InsufficientCapacity, match="port 80/tcp on n is already in use"):
         reserve(store, an_allocation("b", ports=("80/tcp",)))
     assert state(store) == before
     reserve(store, an_allocation("c", ports=("80/udp",)))

@@ -252,7 +252,7 @@ def test_an_owner_is_deleted_after_its_last_child(store: Store) -> None:
 def test_a_spec_change_during_deletion_is_rejected(store: Store) -> None:
     pool = create(store, finalizers=("x",))
     deleting = store.write(lambda tx: resources.request_deletion(tx, pool))
-    with pytest.raises(BeingDeleted, match="is being deleted since"):
+    with pytest.raises(BeingDeleted, match=r"is being deleted \(since"):
         store.write(lambda tx: resources.replace(tx, deleting, document=a_pool(maxRestartsPerHour=1)))
     assert read(store) == deleting
 
