@@ -50,7 +50,7 @@ def test_index_plan_and_reference_agree_on_adversarial_fleets(source):
 @given(adversaries)
 def test_the_booking_calendar_stays_exact_under_cache_eviction(source):
     """Tiny cache limits force immediate eviction."""
-    with patch.multiple(bookings, MAX_VERDICTS=8, MAX_CLAIMS=3, FEWEST=1, SPARE_AMOUNTS=-40):
+    with patch.multiple(bookings, MAX_VERDICTS=8, MAX_CLAIMS=3, INITIAL_ARRAY_SIZE=1, EXTRA_CACHED_AMOUNTS=-40):
         world = source.pool()
         fleet = world.fleet()
         for _ in range(6):

@@ -76,7 +76,7 @@ def test_a_seeded_random_choice_picks_the_same_node(source):
 def test_the_index_stays_exact_under_cache_eviction(source):
     """With tiny limits, few indexes and sort orders are cached, and every port gets an index."""
     with (
-        patch.multiple(pool_index, MAX_BUCKET_INDEXES=2, MAX_CLASSES=-40, MAX_PASSES=0),
+        patch.multiple(pool_index, MAX_BUCKET_INDEXES=2, MAX_CLASSES=-40, PORT_INDEX_THRESHOLD=0),
         patch.object(buckets, "MAX_CACHED_ORDERS", 1),
     ):
         world = source.world()
