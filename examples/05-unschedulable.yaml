@@ -2,7 +2,7 @@
 #
 #     rmctl why job/ultra-hd/primary/encode
 #
-# It starts as soon as a suitable node joins. This prints the command that starts the agent of such a node:
+# It starts as soon as a suitable node joins. To print the agent command for such a node, run:
 #
 #     rmctl node join node-d --capacity 8 --capability nvenc
 apiVersion: rmctl/v1

@@ -1,7 +1,7 @@
-# A job on four NVLink-connected GPUs, and a reservation of four GPUs for a future night. You need no GPU to try this:
-# the demo's node-a reports eight simulated ones, in two groups of four (`rmctl agent --devices FILE`).
+# A job on four NVLink-connected GPUs, and an overnight reservation of four GPUs, booked in advance. No hardware is
+# needed: the demo's node-a reports eight simulated GPUs in two groups of four (`rmctl agent --devices FILE`).
 #
-#     rmctl logs gpu/train                # the GPUs that the job was given
+#     rmctl logs gpu/train                # the GPUs allocated to the job
 #     rmctl describe reservation/night
 apiVersion: rmctl/v1
 kind: bundle
