@@ -26,6 +26,7 @@ from rmctl.resources.kinds.node_service import Needs, NodeServiceSpec
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import LaunchBackoff
+from rmctl.resources.version import VERSION
 from rmctl.store import events, history
 from rmctl.store.capacity import placement_log
 from rmctl.store.db.transaction import Tx
@@ -93,13 +94,20 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
     policy = with_closed_tiers(policy, inputs.get("closedTiers", {}))
     replayed = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
-    changed = "" if replayed == decided else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
+    is_reworded = inputs.get("version") != VERSION and _without_wording(replayed) == _without_wording(decided)
+    equal = replayed == decided or is_reworded
+    changed = "" if equal else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
     if changed:
         return Replay(None, decided, {}, f"the placement settings have changed: {changed}")
-    return Replay(replayed == decided, decided, replayed)
+    return Replay(equal, decided, replayed)
 
 
 KINDS = ("job", "node", "pool")
+
+
+def _without_wording(result: Document) -> Document:
+    """Drop the sentences from a summary, since other releases word them differently."""
+    return {**result, "sentence": "", "refused": sorted(result["refused"].values())}
 
 
 def _job(ref: Ref, document: Document) -> Job:

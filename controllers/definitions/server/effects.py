@@ -234,7 +234,7 @@ def _describe_event(record: EffectRecord, *, recovered: bool) -> Event | None:
         case "applied":
             type_ = "EffectRecovered" if recovered else "EffectApplied"
             reference = f" as {record.external_ref}" if record.external_ref else ""
-            return Event(type_, f"{record.description}: {'found' if recovered else 'done'}{reference}")
+            return Event(type_, f"{record.description}: {'already applied' if recovered else 'done'}{reference}")
         case "rejected":
             return Event("EffectRejected", f"{record.description}: {record.error}", "Warning")
         case "indeterminate":

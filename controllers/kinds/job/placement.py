@@ -49,6 +49,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED, are_planned
 from rmctl.resources.values import changed
+from rmctl.resources.version import VERSION
 
 AGENT_POLL_SECONDS = 1.0
 """How often a job checks for connected agents after a server start."""
@@ -336,6 +337,7 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
     settings = builder.view.scheduling.to_document()
     recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS)
     return {
+        "version": VERSION,
         "seed": builder.facts.seed,
         "now": builder.now,
         **builder.facts.seen,

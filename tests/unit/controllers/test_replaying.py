@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.fleet.view import Fleet, claim_of
+from rmctl.controllers.kinds.job import placement
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import Replay, replay
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
+from rmctl.placement import wording
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.job import Job, JobStatus
@@ -24,6 +26,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.resources.version import VERSION
 from rmctl.store import events, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.store import Store
@@ -118,6 +121,19 @@ def test_replay_under_different_plugins_or_weights_is_inconclusive(store: Store)
         (None, "the placement settings have changed: placement.weights has changed"),
     ]
     assert replayed(store, fleets[1], number).decided["node"] == "b"
+
+
+@pytest.mark.parametrize(("version", "equal"), [("0.1.0", True), (VERSION, False)])
+def test_replay_ignores_the_wording_of_other_releases_only(
+    store: Store, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, version: str, equal: bool
+) -> None:
+    with monkeypatch.context() as recording:
+        recording.setattr(placement, "VERSION", version)
+        recording.setattr(wording, "format_milli", lambda number: f"{number} thousandths of a")
+        number = decided(store, fleet, requiredCapacity=9)
+    result = replayed(store, fleet, number)
+    assert result.decided["refused"] != result.replayed["refused"]
+    assert result.equal is equal
 
 
 def test_replay_ignores_changes_between_the_snapshot_and_the_commit(store: Store, fleet: Fleet) -> None:

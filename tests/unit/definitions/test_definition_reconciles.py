@@ -408,7 +408,7 @@ def test_effect_is_recovered_not_repeated_after_a_crash() -> None:
         trial.run_for(5)
         assert world == ["thing"]
         assert [(effect.state, effect.external_ref) for effect in trial.effects("g")] == [("applied", "thing")]
-        assert trial.events("g")[0] == "EffectRecovered: make make:1: found as thing"
+        assert trial.events("g")[0] == "EffectRecovered: make make:1: already applied as thing"
 
 
 def test_trial_reports_unknown_effect_and_run_keys() -> None:
