@@ -25,7 +25,7 @@ def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **m
 
 
 @pytest.fixture(autouse=True)
-def node_capacity(store: Store) -> None:
+def set_node_capacity(store: Store) -> None:
     store.write(lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2000)}))
     store.write(lambda tx: device_bookings.set_devices(tx, "n", GPUS))
 

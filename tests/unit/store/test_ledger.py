@@ -18,7 +18,7 @@ def an_allocation(id_: str = "a", node: str = "n", **more) -> Allocation:
 
 
 @pytest.fixture(autouse=True)
-def node_capacity(store: Store) -> None:
+def set_node_capacity(store: Store) -> None:
     store.write(
         lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2900), "cores": (4, 4), "memory": (100, 100)})
     )
