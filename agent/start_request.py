@@ -94,7 +94,7 @@ class StartRequest:
     def key(self) -> JobKey:
         key = job_key(self.job)
         if key is None:
-            raise InvalidSpec(f"job: {self.job!r} is not BUNDLE.ROLE.JOB")
+            raise InvalidSpec(f"job: {self.job!r} must have the form BUNDLE.ROLE.JOB")
         return key
 
     @property
@@ -204,7 +204,7 @@ def _validate(request: StartRequest) -> None:
     for port in request.ports:
         match = PORT.fullmatch(port)
         if match is None or not 1 <= int(match[1]) <= 65535:
-            raise InvalidSpec(f'ports: "{port}" is not PORT/tcp, PORT/udp or PORT/sctp')
+            raise InvalidSpec(f'ports: "{port}" must be PORT/tcp, PORT/udp or PORT/sctp')
     if any("\0" in device or "," in device for device in request.devices):
         raise InvalidSpec("devices: ids must not contain a comma or a null character")
     if request.container.image_digest and not DIGEST.fullmatch(request.container.image_digest):

@@ -19,7 +19,7 @@ def check_capacity(text: str) -> str:
     except ValueError:
         valid = False
     if not valid:
-        raise UsageError(f"--capacity {text}: must be > 0 and <= {MAX_VCPU}")
+        raise UsageError(f"--capacity {text}: must be greater than 0 and at most {MAX_VCPU}")
     return text
 
 
@@ -48,5 +48,5 @@ def parse_label(text: str) -> tuple[str, str]:
     if problem is not None:
         raise UsageError(f'--label "{text}": {problem}')
     if key.startswith(SYSTEM):
-        raise UsageError(f'--label "{text}": labels that start with {SYSTEM} are reserved')
+        raise UsageError(f'--label "{text}": the {SYSTEM} prefix is reserved for system labels')
     return key, value

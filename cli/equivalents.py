@@ -16,7 +16,7 @@ VERSION = "`rmctl version` and `rmctl server status` describe the server"
 VERBS: dict[str, str] = {
     **dict.fromkeys(("status", "state", "stat", "show", "info", "health"), RESOURCES),
     **dict.fromkeys(("ps", "ls", "list", "jobs"), JOBS),
-    "job": "the verb comes first, such as `rmctl get jobs` or `rmctl stop BUNDLE/JOB`",
+    "job": "the verb comes first, as in `rmctl get jobs` or `rmctl stop BUNDLE/JOB`",
     **dict.fromkeys(("create", "replace", "set", "expose", "deploy", "add", "up"), APPLY),
     **dict.fromkeys(("rm", "remove", "destroy", "down", "purge"), "`rmctl delete KIND/NAME` deletes a resource"),
     "kill": "`rmctl stop JOB --now` stops a job and its process",

@@ -52,7 +52,7 @@ def find_login(reference: str, environment: Mapping[str, str], job_login: str = 
             if (credentials := _query_helper(helper, server, environment)) is not None:
                 return Login(_header(registry, credentials))
             if registry_helper:  # a miss is normal for credsStore, but not for a registry's own helper
-                problem = f"docker-credential-{helper} has no credentials for it; {_advice(helper, server)}"
+                problem = f"docker-credential-{helper} has no credentials for this registry; {_advice(helper, server)}"
         except HelperFailed as failure:
             problem = str(failure)
     try:

@@ -161,7 +161,7 @@ class Runner:
         except EngineUnreachable:
             raise
         except EngineError as error:  # the job may not need to write there
-            print(f"rmctl: cannot make the container's user the owner of its volumes: {error}", file=sys.stderr)
+            print(f"rmctl: cannot change the volumes' owner to the container's user: {error}", file=sys.stderr)
 
     def _reattach(self, engine: Engine, attached: Engine) -> tuple[Iterator[bytes], bytes]:
         """Relay the missed output. Return the live stream and the already written bytes that it may repeat.

@@ -188,7 +188,7 @@ def ensure_private_directory(directory: Path) -> None:
     stat = directory.lstat()
     if stat.st_uid != os.getuid() or stat.st_mode & 0o777 != PRIVATE_DIRECTORY:
         raise PermissionError(
-            f"{directory} is accessible to other users: make the agent's user its owner, with mode 700"
+            f"{directory} is accessible to other users: change its owner to the agent's user and set its mode to 700"
         )
 
 

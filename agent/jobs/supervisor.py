@@ -202,7 +202,7 @@ class Supervisor:
         if existing is not None:
             return Applied(existing.facts.pid or 0)
         if request.instance in self.orphans:
-            return Deferred("this instance is running without its directory and must stop first", RETRY_SECONDS)
+            return Deferred("this instance's directory is missing; it must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
             return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
         if image is not None:

@@ -99,7 +99,7 @@ class CommandExecutor:
     async def _execute_once(self, command: wire.Command, is_connected: Callable[[], bool]) -> Outcome:
         entry = self._journal.find(command.effect_id)
         if entry is not None and entry.fingerprint != command.fingerprint:
-            return Rejected(FINGERPRINT_MISMATCH, "the same effect was requested before with different content")
+            return Rejected(FINGERPRINT_MISMATCH, "this effect was already requested with different content")
         if entry is not None and entry.result is not None:
             return entry.result
         kind = command.WhichOneof("action") or ""

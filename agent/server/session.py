@@ -213,7 +213,7 @@ class Session:
     async def _stop_orphans(self, instances: frozenset[str]) -> None:
         """Stop instances whose directory was lost. The next Hello reports their exit implicitly, by omitting them."""
         await self._parts.supervisor.stop_orphans(instances)
-        raise StreamLost("the orphaned instances have stopped; reconnecting to report it")
+        raise StreamLost("the orphaned instances have stopped; reconnecting to update the server")
 
     async def _execute(self, command: wire.Command) -> None:
         self._respond(await self._parts.commands.execute(command, lambda: not self._closed))

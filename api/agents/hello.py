@@ -33,7 +33,7 @@ REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
 """How long to delay reconciling a node that reconnects unchanged, so a restarted server can accept all agents first."""
 ADDRESS_UNCHANGED = (
-    "the agent reports the address {}, but the node keeps the address that it joined with, {}; "
+    "the agent reports address {}, but the node keeps its original address, {}; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
 )
 STALE_DATABASE = (

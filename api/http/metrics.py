@@ -108,7 +108,7 @@ class Counters:
             counts, restarts = dict(self._counts), dict(self._restarts)
         for name, count in counts.items():
             yield CounterMetricFamily(name, COUNTERS[name], value=count)
-        family = CounterMetricFamily("rm_job_restarts", "Restarts of jobs by cause.", labels=("cause",))
+        family = CounterMetricFamily("rm_job_restarts", "Job restarts by cause.", labels=("cause",))
         for cause, count in restarts.items():
             family.add_metric((cause,), count)
         yield family

@@ -187,5 +187,6 @@ def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
         indexed = [replace(cause, document=index) for cause in problem.causes]
         causes += indexed or [Cause(problem.message, "", problem.reason, problem.hint, index)]
     first = problems[0][1]
-    more = f" (and errors in {len(problems) - 1} more documents)" if len(problems) > 1 else ""
+    others = len(problems) - 1
+    more = f" (and errors in {others} more document{'s' * (others != 1)})" if others else ""
     return Problem(first.code, first.reason, first.message + more, ref=first.ref, causes=causes, hint=first.hint)

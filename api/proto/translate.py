@@ -107,13 +107,13 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
 
 def _cpu_list(text: str) -> str | None:
     if text and not CPU_LIST.fullmatch(text):
-        raise ValueError(f"instance.cpus: {text[:MAX_STRING_LENGTH]!r} is not a CPU list such as 2-3,6")
+        raise ValueError(f"instance.cpus: {text[:MAX_STRING_LENGTH]!r} is not a CPU list (example: 2-3,6)")
     return text or None
 
 
 def _digest(text: str) -> str | None:
     if text and not DIGEST.fullmatch(text):
-        raise ValueError(f"instance.image_digest: {text[:MAX_STRING_LENGTH]!r} is not a digest such as sha256:…")
+        raise ValueError(f"instance.image_digest: {text[:MAX_STRING_LENGTH]!r} is not a digest (expected sha256:…)")
     return text or None
 
 
@@ -173,9 +173,9 @@ def _devices(messages: Iterable[wire.Device]) -> tuple[Device, ...]:
     for message in messages:
         kind = getattr(message, "class")
         if not ID.fullmatch(message.id):
-            raise ValueError(f"inventory.devices.id: {message.id!r} is not {ID_RULE}")
+            raise ValueError(f"inventory.devices.id: {message.id!r} must be {ID_RULE}")
         if not CLASS.fullmatch(kind):
-            raise ValueError(f"inventory.devices.class: {kind!r} is not {CLASS_RULE}")
+            raise ValueError(f"inventory.devices.class: {kind!r} must be {CLASS_RULE}")
         if message.id in devices:
             raise ValueError(f'inventory.devices: "{message.id}" is listed twice')
         devices[message.id] = Device(

@@ -88,7 +88,7 @@ def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
     if key is not None and find_kind(kind_word) is None:
         return Target(JOB, key.wire)
     if not slash or not name:
-        raise UsageError(f'"{word}": must be KIND/NAME, like the others')
+        raise UsageError(f'"{word}": must be KIND/NAME, like the other arguments')
     try:
         kind = find(kind_word)
     except UnknownKind as error:

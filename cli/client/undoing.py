@@ -75,7 +75,7 @@ def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) ->
 
 def created_lines(items: Sequence[Item]) -> Iterator[str]:
     for name in (item_name(item) for item in items if item.get("outcome") == "created"):
-        yield safe(f"{name} was created and has not been removed: rmctl delete {name}")
+        yield safe(f"{name} was created and has not been removed; to remove it, run rmctl delete {name}")
 
 
 def undone_lines(items: Sequence[Item]) -> Iterator[str]:

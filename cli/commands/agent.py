@@ -69,7 +69,7 @@ def agent(
     log_space: Annotated[int, typer.Option(min=1, metavar="MIB", help="total disk space for job logs")] = 2048,
     stop_jobs: Annotated[
         bool,
-        typer.Option("--stop-jobs", help="before a shutdown, stop the jobs left running by a stopped agent, then exit"),
+        typer.Option("--stop-jobs", help="stop jobs that a stopped agent left running, then exit; use before shutdown"),
     ] = False,
 ) -> int:
     """Run a node's agent, which starts and supervises the node's jobs.

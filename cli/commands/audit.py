@@ -122,7 +122,11 @@ def queue(context: typer.Context) -> int:
     if output_format:
         emit_json(response)
     else:
-        out(f"queue rebuilt: {response.get('woken')} resources queued, {response.get('dropped')} entries dropped")
+        queued, dropped = response.get("woken"), response.get("dropped")
+        out(
+            f"queue rebuilt: {queued} resource{'s' * (queued != 1)} queued, "
+            f"{dropped} {'entry' if dropped == 1 else 'entries'} dropped"
+        )
     return 0
 
 

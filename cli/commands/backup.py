@@ -55,7 +55,8 @@ def backup(
         emit_json(result)
         return 0
     size, resources, revision = (result[key] for key in ("bytes", "resources", "revision"))
-    out(safe(f"{file} written and verified: {size} bytes, {resources} resources, revision {revision}"))
+    stored = f"{resources} resource{'s' * (resources != 1)}"
+    out(safe(f"{file} written and verified: {size} bytes, {stored}, revision {revision}"))
     print_info(
         safe(
             f"Back up DIR/secrets too, or secrets will be lost. To restore: rmctl restore {quote(str(file))} --data DIR"
@@ -171,7 +172,8 @@ def restore(
             }
         )
         return 0
-    summary = f"{verified.rows['resources']} resources, revision {verified.revision}, schema {verified.schema}"
+    count = verified.rows["resources"]
+    summary = f"{count} resource{'s' * (count != 1)}, revision {verified.revision}, schema {verified.schema}"
     out(safe(f"{file} is valid: {summary}" if verify_only else f"{target} restored from {file}: {summary}"))
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))

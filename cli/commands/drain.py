@@ -62,7 +62,7 @@ def drain(
         list[str] | None,
         typer.Option(
             metavar="[JOB=]STRATEGY",
-            help="stopThenStart, overlap or handover, for all jobs or for one [default: the job's own]; repeatable",
+            help="stopThenStart, overlap or handover, for all jobs or one job [default: set per job]; repeatable",
         ),
     ] = None,
     keep_node: Annotated[

@@ -178,7 +178,7 @@ def _empty_list_message(
     names = ", ".join(target.kind.plural for target in requested) if len(requested) < 4 else "resources"
     is_project_scoped = any(target.kind.namespaced and target.project != ALL_PROJECTS for target in requested)
     scope = f" in project {session.project}" if is_project_scoped else ""
-    more = f"; use --all to show {finished} finished" if finished and not problems else ""
+    more = f"; use --all to include finished ones ({finished} hidden)" if finished and not problems else ""
     selectors = ",".join(query[name] for name in ("labelSelector", "fieldSelector") if query.get(name))
     matching = f" match {safe(selectors)}" if selectors else ""
     return f"no {names}{' with problems' if problems else ''}{matching}{scope}{more}"

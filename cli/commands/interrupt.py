@@ -27,7 +27,7 @@ def interrupt(
         typer.Option(
             "--kind",
             metavar="KIND",
-            help="spot-interruption, or rebalance for a machine that may be reclaimed",
+            help="spot-interruption, or rebalance if the machine is only at risk of being reclaimed",
         ),
     ] = KINDS[0],
     deadline: Annotated[

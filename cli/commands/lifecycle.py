@@ -193,8 +193,8 @@ def _control_server(session: Session, path: str, body: dict[str, Any], done: str
         return 0
     out(f"server {done}")
     findings = response.get("findings") or ()
-    if response.get("repaired"):
-        print_info(f"made {response['repaired']} corrections to claimed capacity")
+    if repaired := response.get("repaired"):
+        print_info(f"made {repaired} correction{'s' * (repaired != 1)} to claimed capacity")
     out_lines(f"  {line}" for line in table_lines([finding_cells(finding) for finding in findings]))
     if advice:
         print_info(f"Next: {advice}")

@@ -55,7 +55,9 @@ def logs(
         ),
     ] = None,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="keep printing new output until Ctrl-C")] = False,
-    tail: Annotated[int | None, typer.Option(min=0, metavar="N", help="print only the last N lines; or -n N")] = None,
+    tail: Annotated[
+        int | None, typer.Option(min=0, metavar="N", help="print only the last N lines (same as -n N)")
+    ] = None,
     since: Annotated[
         str | None, typer.Option(metavar="DURATION|TIME", help="print only output newer than this, such as 1h")
     ] = None,
@@ -248,10 +250,8 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
 
 
 def _gap_warning(count: int) -> str:
-    amount = format_bytes(count) if count else "some"
-    return (
-        f"{amount} of output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
-    )
+    amount = f"{format_bytes(count)} of" if count else "some"
+    return f"{amount} output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
 
 
 def _write_log(text: str) -> None:

@@ -49,7 +49,7 @@ def migrate(
         Literal["stopThenStart", "overlap", "handover"] | None,
         typer.Option(
             metavar="stopThenStart|overlap|handover",
-            help="order of stop and start [default: the job's migrationStrategy]",
+            help="migration strategy [default: the job's migrationStrategy]",
         ),
     ] = None,
     override_reservation: Annotated[

@@ -103,7 +103,8 @@ def run_cells(run: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     done = sum(step.get("state") == "done" for step in steps)
     note = f"waiting for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
     age = clock.age(run.get("createdAt"))
-    return (str(run.get("workflow")), str(run.get("state")), age, f"{done} steps done", str(run.get("key")), note)
+    progress = f"{done} step{'s' * (done != 1)} done"
+    return (str(run.get("workflow")), str(run.get("state")), age, progress, str(run.get("key")), note)
 
 
 def _run_rows(records: Sequence[dict[str, Any]], clock: ReferenceClock) -> list[tuple[str, ...]]:
@@ -154,9 +155,9 @@ def resolve(
     ],
     reason: Annotated[str, typer.Option("--reason", help="evidence for the outcome, recorded in the audit log")] = "",
     adopt: Annotated[
-        str, typer.Option("--adopt", metavar="REF", help="the effect happened; REF is the provider's ID")
+        str, typer.Option("--adopt", metavar="REF", help="mark the effect as applied; REF is the provider's ID")
     ] = "",
-    absent: Annotated[bool, typer.Option("--absent", help="the effect did not happen and will be retried")] = False,
+    absent: Annotated[bool, typer.Option("--absent", help="mark the effect as not applied, and retry it")] = False,
 ) -> int:
     session: Session = context.obj
     output_format = session.output("json")
@@ -211,11 +212,9 @@ def resume(
     run: Run,
     reason: Reason = "",
     value: Annotated[
-        str | None, typer.Option("--value", metavar="JSON", help="the pending step happened, with this result")
+        str | None, typer.Option("--value", metavar="JSON", help="mark the pending step as done, with this result")
     ] = None,
-    absent: Annotated[
-        bool, typer.Option("--absent", help="the pending step did not happen and will be run now")
-    ] = False,
+    absent: Annotated[bool, typer.Option("--absent", help="mark the pending step as not done, and run it now")] = False,
 ) -> int:
     if absent and value is not None:
         raise UsageError("--value and --absent cannot be combined")

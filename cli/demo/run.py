@@ -202,7 +202,9 @@ def _outcome(session: Session, item: dict[str, Any]) -> tuple[str, str]:
         )
     crashes = sum(status(job).get("restarts", {}).get("failed", 0) for job in jobs)
     devices = sum(len(status(job).get("devices", ())) for job in jobs)
-    return "running", f"after {crashes} crashes" if crashes else f"with {devices} devices" if devices else ""
+    if crashes:
+        return "running", f"after {crashes} crash{'es' * (crashes != 1)}"
+    return "running", f"with {devices} device{'s' * (devices != 1)}" if devices else ""
 
 
 def _jobs_of(session: Session, item: dict[str, Any]) -> list[dict[str, Any]]:

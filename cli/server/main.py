@@ -90,7 +90,7 @@ def _serve(
         asyncio.run(serve())
     except Corrupt as error:
         advice = f"run rmctl doctor --data {quote(str(data))} to list all corrupt rows"
-        return _fail(f"{error}; {advice}, or rmctl restore to restore a backup", 5)
+        return _fail(f"{error}; {advice}, or restore a backup with rmctl restore", 5)
     except Failed as error:
         return _fail(str(error) if settings.store else f"{data / 'state.db'}: {error}", 5)
     except OSError as error:

@@ -41,9 +41,9 @@ def change_lines(item: Mapping[str, Any]) -> Iterator[str]:
         field, before, after = change.get("field"), change.get("before"), change.get("after")
         effect = ""
         if field == "shape":
-            effect = ", for new spares"
+            effect = " (applies to new spares)"
         elif field == "targetCount" and after < before:
-            effect = ", excess spares are terminated, coldest first"
+            effect = " (excess spares are terminated, coldest first)"
         yield f"{field}: {_spare_value(before)} → {_spare_value(after)}{effect}"
 
 

@@ -231,7 +231,7 @@ def _check_kind(ref: Ref) -> None:
         key = job_key(ref.name)
         raise conflict(ref, "is managed by its bundle", hint=f"rmctl undo bundle/{key.bundle}" if key else "")
     if ref.kind in generations.OPERATIONS:
-        raise conflict(ref, f"a {ref.kind} has no history and cannot be undone", hint=f"rmctl why {ref}")
+        raise conflict(ref, f"{ref.kind}s have no history and cannot be undone", hint=f"rmctl why {ref}")
 
 
 def _generation_by_number(ref: Ref, history: Sequence[Generation], number: int, current: int | None) -> Generation:

@@ -118,9 +118,7 @@ def fork_run(tx: Tx, run: RunRecord, display_id: str) -> RunRecord:
     if run.state in ACTIVE or newest is None or newest.state in ACTIVE:
         raise Problem(409, "Conflict", f'run "{display_id}": another attempt is active', hint="rmctl runs cancel RUN")
     if run.state == "interrupted" and run.run_id != newest.run_id:
-        message = (
-            f'run "{display_id}": attempt {newest.attempt} has continued from its steps; fork that attempt instead'
-        )
+        message = f'run "{display_id}": attempt {newest.attempt} has superseded it; fork that attempt instead'
         raise Problem(409, "Conflict", message, hint=f"rmctl runs fork {newest.run_id}")
     return workflow_runs.create_attempt(tx, run, newest.attempt + 1)
 

@@ -240,7 +240,8 @@ def _history_facts(job: Job, now: float) -> Iterator[Fact]:
     if status.waiting_since is not None and not status.node:
         yield Fact(
             "Waiting",
-            f"{format_duration(int(now - status.waiting_since))}, {status.plans} scheduling attempts",
+            f"{format_duration(int(now - status.waiting_since))}, "
+            f"{status.plans} scheduling attempt{'s' * (status.plans != 1)}",
             wide=True,
         )
     if status.attempt or restarts.last_hour:

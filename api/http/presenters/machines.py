@@ -96,7 +96,7 @@ def idle_notice(tx: Tx, node: Node) -> tuple[str, ...]:
         return ()
     if node.is_spare:
         return ("it will be kept as a spare",)
-    setting = f"tier {tier.name} has idleSeconds {tier.idle_seconds}"
+    setting = f"tier {tier.name} sets idleSeconds to {tier.idle_seconds}"
     remaining = format_duration(int(max(since + tier.idle_seconds - tx.now, 0)))
     return (f"it will be terminated in {remaining}: {setting}" if tier.idle_seconds else f"it will be kept: {setting}",)
 

@@ -76,7 +76,7 @@ def must_leave(tx: Tx, job: Job) -> Section:
         for entry in (drain.status.jobs if drain else ())
         if drain and job_ref(entry.job_id, entry.project) == job.ref
     )
-    return Section("must-leave", "Must leave its node due to", tuple(rows))
+    return Section("must-leave", "The job must move off its node because of", tuple(rows))
 
 
 def find_migration(tx: Tx, job: Job) -> Migration | None:

@@ -83,7 +83,7 @@ class NodePresenter(Presenter[Node]):
         yield Section("jobs", "Jobs", tuple(f"job/{name}" for name in self.resource.status.jobs))
         causes = ((Link(cause.resource.ref), cause.summary()) for cause in moves.evacuations(tx, self.resource.name))
         rows = tuple((name, summary.reason, summary.detail) for name, summary in causes)
-        yield Section("leaving", "Jobs are leaving due to", rows)
+        yield Section("leaving", "Jobs are being moved off the node because of", rows)
 
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         node = self.resource
@@ -91,10 +91,12 @@ class NodePresenter(Presenter[Node]):
         drain_advice = _drain_advice(tx, node, sources.preview_drain) if sources.preview_drain else ()
         sections = [
             Section(
-                "termination", "To stop paying for it", _remedies(node, termination, tx.now) if termination else ()
+                "termination",
+                "To stop paying for the instance",
+                _remedies(node, termination, tx.now) if termination else (),
             ),
             *_evidence(tx, node),
-            Section("drain-advice", "To stop paying for it", drain_advice),
+            Section("drain-advice", "To stop paying for the instance", drain_advice),
         ]
         steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(node)
         return Findings(sections, steps, _termination_failure(node, termination) if termination else "")
@@ -118,7 +120,11 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
         for row in ledger.block_rows(tx, node.name)
     )
     yield Section("blocks", "Unschedulable because", blocks)
-    yield Section("leaving", "Jobs are leaving due to", tuple(map(cause_row, moves.evacuations(tx, node.name))))
+    yield Section(
+        "leaving",
+        "Jobs are being moved off the node because of",
+        tuple(map(cause_row, moves.evacuations(tx, node.name))),
+    )
     claims = tuple(
         (name, f"{_amount(name, claimed)} of {_amount(name, claimable)}{UNITS.get(name, '')} claimed")
         for name, (claimable, claimed) in windows.reserved_total(tx, node.name).items()
@@ -163,7 +169,7 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
     elif termination.code == "CREDENTIALS":
         remedy = "allow the server's credentials to terminate it"
     else:
-        remedy = "remove the cause, such as termination protection"
+        remedy = "resolve the cause (for example, disable termination protection)"
     return (
         f"{remedy}, or terminate {node.status.provider_id} in the provider's console",
         f"the termination cannot be cancelled and will be retried in {format_duration(termination.available_at - now)}",

@@ -42,7 +42,7 @@ class PoolPresenter(Presenter[Pool]):
                 yield Section("catalog", f"Catalog for tier {tier.name}", tuple(self._catalog_facts(catalog)))
                 yield Section("instance-types", "", tuple(map(_type_row, catalog.types)))
                 if catalog.types and (unlisted := catalog.type_count - len(catalog.types)) > 0:
-                    yield Section("more-instance-types", "", (f"and {unlisted} more types",))
+                    yield Section("more-instance-types", "", (f"and {counted(unlisted, 'more type')}",))
 
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         pool = self.resource

@@ -118,7 +118,7 @@ def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem |
     if not is_running_to_completion(job):
         return None
     name = job_display_name(job.name)
-    message = f"is running to completion, and a {verb} would interrupt it; wait, or run `rmctl stop {name} --now`"
+    message = f"has not completed yet, and a {verb} would interrupt it; wait, or run `rmctl stop {name} --now`"
     hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT   # evicts it"
     return conflict(job.ref, message, hint=hint)
 

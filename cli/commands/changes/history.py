@@ -45,7 +45,7 @@ def history(
     out_lines(table_lines(rows))
     since_expiry = clock.since(response.get("restorableUntil"))
     if since_expiry is not None:
-        advice = f"{target} is deleted; restorable for {format_duration(-since_expiry)}: rmctl undo {target}"
+        advice = f"{target} was deleted; restore it within {format_duration(-since_expiry)} with rmctl undo {target}"
         print_info(session.scope_commands(advice))
     return 0
 

@@ -45,7 +45,7 @@ Words = Annotated[
 ]
 Overwrite = Annotated[bool, typer.Option("--overwrite", help="overwrite existing values")]
 Selector = Annotated[
-    str, typer.Option("-l", "--selector", metavar="SELECTOR", help="select resources of the kind by label")
+    str, typer.Option("-l", "--selector", metavar="SELECTOR", help="select resources of the given kind by label")
 ]
 DryRun = Annotated[
     str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without saving the change")
