@@ -216,7 +216,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
     name, permit = job_display_name(wait.job.name), wait.job.status.disruption
     match wait.reason:
         case "RunningToCompletion":
-            return f"{name} is running to completion; run `rmctl stop {name} --now` to end it"
+            return f"{name} has not completed yet; run `rmctl stop {name} --now` to stop it"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"

@@ -45,7 +45,7 @@ def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
         return ""
     instances = counted(len(used), "instance")
     return (
-        f"the job has used {instances} in the last hour, and pool {pool.name} has machinesPerJobPerHour {limit}; "
+        f"the job has used {instances} in the last hour, and machinesPerJobPerHour is {limit} in pool {pool.name}; "
         f"run `rmctl restart {job_display_name(job.name)}` to reset the count"
     )
 

@@ -268,7 +268,7 @@ def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
     if rule == "ignore":
         return condition("Ready", True, "Ignored", f"pool {node.spec.pool} ignores rebalance recommendations")
     if rule == "cordon":
-        message = f"{node.name} is cordoned; its jobs stay because pool {node.spec.pool} does not drain on a rebalance"
+        message = f"{node.name} is cordoned; pool {node.spec.pool} does not drain on rebalance recommendations"
         return condition("Ready", True, "Cordoned", message)
     if status.jobs:
         remaining = f"{counted(len(status.jobs), 'job')} left on {node.name}"

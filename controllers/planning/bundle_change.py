@@ -104,7 +104,7 @@ def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) 
     request = Request("update", overlap=desired.spec.migration_strategy == "overlap")
     match may_disrupt(job, siblings, request, budget):
         case Wait(reason="RunningToCompletion"):
-            yield "is running to completion, and would be updated only after it finishes"
+            yield "is a run-to-completion job and would be updated only after it finishes"
         case Wait(reason="LastReady") as wait:
             yield f"would wait: {explain(wait, 'update')}"
         case _:

@@ -160,7 +160,7 @@ def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle
             f" if it is still running after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
         )
         then = "will not be rerun" if seen.is_dropped_by_eviction else "will start over"
-        return f"is running to completion: it will be evicted{when}, and {then}"
+        return f"is a run-to-completion job: it will be evicted{when}, and {then}"
     opening = terms.next_window if obstacle.reason == "OutsideWindow" else None
     if opening is not None and terms.pool is not None and opening > terms.now + terms.timeout_seconds:
         return f"will not move: the drain ends before {rfc3339(opening)}, when pool {terms.pool.name} allows moves"

@@ -336,7 +336,7 @@ def _scheduled(
         times.append(after)
     is_running = job is not None and job.status.schedule is not None and job.status.schedule.run is not None
     if job is not None and is_running and needs_new_instance(job.spec, spec):
-        when = f"changes at the next run ({format_local_time(times[0], now, schedule.time_zone)})"
+        when = f"will be updated at the next run ({format_local_time(times[0], now, schedule.time_zone)})"
     else:
         when = f"runs at {format_local_times(times, schedule.time_zone)}"
     base = Preview(

@@ -172,7 +172,7 @@ class MessageDriver:
         if server is None:
             raise Undelivered(NO_MAIL)
         if not recipients:
-            raise Undelivered("invalid email address; expected NAME@DOMAIN")
+            raise Undelivered("the recipient is not a valid email address; expected NAME@DOMAIN")
         encrypted = server.security == "tls"
         with closing(MailSession(server, attempt)) as session:
             session.ehlo()

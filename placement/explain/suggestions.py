@@ -336,7 +336,9 @@ def enlarge_tier(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
             shape_rejection(diagnosis.request, shape, tier.name, diagnosis.fleet.services) for shape in tier.shapes
         ):
             needed = _at_least(too_small, requested)
-            text = f"tier {tier.name} offered {_amounts_text(needed, differing_from=too_small)} or more"
+            text = (
+                f"tier {tier.name} had an instance type with at least {_amounts_text(needed, differing_from=too_small)}"
+            )
             larger = tuple(replace(shape, capacity=_at_least(shape.capacity, requested)) for shape in tier.shapes)
             policy = _with_tier(diagnosis.policy, replace(tier, shapes=larger))
             yield diagnosis.trial(text, _edit_pool(diagnosis), policy=policy)

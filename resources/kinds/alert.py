@@ -55,7 +55,7 @@ def _is_plausible(address: str) -> bool:
 
 def _address(value: str) -> str:
     if not _is_plausible(value):
-        raise ValueError(f'"{value}" is not a valid email address')
+        raise ValueError(f'"{value}" is not a valid email address; expected NAME@DOMAIN')
     return value
 
 
@@ -119,7 +119,9 @@ class AlertSpec(Spec):
         for index, destination in enumerate(destinations if isinstance(destinations, list) else ()):
             mail = destination.get("mail") if isinstance(destination, dict) else None
             if isinstance(mail, str) and _is_plausible(mail) and not mail_recipients(mail):
-                yield BrokenRule(f"to[{index}].mail", f"{quoted(mail)} is not an email address; expected NAME@DOMAIN")
+                yield BrokenRule(
+                    f"to[{index}].mail", f"{quoted(mail)} is not a valid email address; expected NAME@DOMAIN"
+                )
 
 
 class ReportedProblem(Frozen):

@@ -132,7 +132,8 @@ def _warnings(tier: Tier, machine: Machine) -> Iterator[str]:
         if is_flexible(shape.instance_type) and size.capped:
             limit = f"oci allows at most {size.memory_gb} GB with {size.vcpus} vCPU, part of which the kernel uses"
             field = f"candidateInstanceTypes[{index}].memoryMiB"
-            yield f"{field}: instances may have less than {shape.memory_mib}: {limit}; lower it, or raise totalCapacity"
+            problem = f"{shape.memory_mib} MiB may exceed the instance's memory ({limit})"
+            yield f"{field}: {problem}; lower it, or raise totalCapacity"
 
 
 def _range(field: str, value: int, limits: tuple[int, int], subject: str) -> Iterator[Finding]:

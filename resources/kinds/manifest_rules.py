@@ -92,7 +92,7 @@ def _job_findings(work: Work) -> Iterator[Finding]:
     if work.run_as is not None:
         yield Finding("runAs", work.run_as, NO_USER)
     if work.image is not None and not is_reference(work.image):
-        message = f'"{work.image}" is not a valid image reference, such as nginx:1.27 or registry.example/shop/api:1.4'
+        message = f'"{work.image}" is not a valid image reference (examples: nginx:1.27, registry.example/api:1.4)'
         yield Finding("image", work.image, message)
     for field, text in work.texts_with_references():
         for name in dict.fromkeys(reference_names(text)):

@@ -105,7 +105,9 @@ def _machine(machine: Machine, kind: str) -> Iterator[Finding]:
     yield from _check_names("machine.securityGroups", machine.security_groups)
     yield from _check_name("machine.instanceProfile", machine.instance_profile)
     for key, value in machine.labels.items():
-        problem = f"keys that start with {SYSTEM} are reserved" if key.startswith(SYSTEM) else pair_problem(key, value)
+        problem = (
+            f"the {SYSTEM} prefix is reserved for system labels" if key.startswith(SYSTEM) else pair_problem(key, value)
+        )
         if problem is not None:
             yield Finding("machine.labels", key, f"{problem}, got {quoted(f'{key}={value}')}")
     for tag in machine.tags:

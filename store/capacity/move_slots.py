@@ -56,7 +56,7 @@ def take(tx: Tx, slot: MoveSlot, max_moving: int) -> None:
     """Acquire a slot for a job. Raises SlotTaken if `max_moving` other jobs in its pool are already moving."""
     values = _row(slot, taken=True, since=tx.now)
     if not slot.exempt and tx.execute(_moving, values).scalar_one() >= max_moving:
-        raise SlotTaken(slot.job, f"{max_moving} jobs in pool {slot.pool} are already moving")
+        raise SlotTaken(slot.job, f"pool {slot.pool} has reached its limit on concurrent moves ({max_moving})")
     tx.write(_upsert, values)
 
 

@@ -101,7 +101,7 @@ def ready_condition(
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
     dropped = [job_display_name(job) for job in jobs if has_failed(bundle, job)]
     if dropped:
-        return condition("Ready", False, "JobDropped", f"{summary}; failed: {', '.join(dropped)}")
+        return condition("Ready", False, "JobDropped", f"{summary}; {', '.join(dropped)} will not be restarted")
     services = _services(jobs)
     reasons = [_reason(job) for job in services]
     worst = next((reason for reason in REASONS_BY_SEVERITY if reason in reasons), None)

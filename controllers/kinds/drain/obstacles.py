@@ -137,8 +137,8 @@ def _unresponsive_node(terms: DrainContext) -> Obstacle | None:
 
 def _running_to_completion(terms: DrainContext) -> Obstacle:
     if terms.timed_out:
-        return Obstacle("RunningToCompletion", "is still running to completion")
-    waiting = f"is running to completion; waiting up to {format_duration(terms.timeout_seconds)}"
+        return Obstacle("RunningToCompletion", "has not completed yet")
+    waiting = f"has not completed yet; waiting up to {format_duration(terms.timeout_seconds)}"
     return Obstacle("RunningToCompletion", f"{waiting}, then evicting it" if terms.forced else waiting)
 
 

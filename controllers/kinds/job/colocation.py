@@ -69,7 +69,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     for mate in colocated_jobs(builder):
         if node in mate.lacking and mate.serves and mate.node is not None and mate.node not in own:
-            reason = f"is leaving {node}, which cannot run {job_display_name(mate.ref.name)}, to join it on {mate.node}"
+            reason = f"is moving to {mate.node} to join {job_display_name(mate.ref.name)}, which cannot run on {node}"
             builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
             if granted:
                 builder = builder.with_status(attempt=builder.status.next_attempt)

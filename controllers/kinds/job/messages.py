@@ -23,7 +23,7 @@ NOT_CONNECTED = "its agent has not connected since the server started"
 REMEDIES = {
     "NoProgram": "Install the missing program on one of these nodes",
     "NoImage": "Fix the error",
-    "NotShared": "Fix this on one of these nodes",
+    "NotShared": "Fix the problem on one of these nodes",
 }
 """Suggested fix when every node rejects the job, keyed by cause."""
 NEW_INSTANCE_REMEDY = (

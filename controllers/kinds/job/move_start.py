@@ -105,7 +105,7 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
     if verdict.reason == "RunningToCompletion" and verdict.job.uid == builder.job.uid:
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_steps.end(builder, "aborted", reason)
-        builder = move_steps.end(builder, "aborted", "the job was running to completion, so it was evicted instead")
+        builder = move_steps.end(builder, "aborted", "a run-to-completion job cannot move, so it was evicted instead")
         evicted = permits.override(builder, "eviction")
         evicted = exits.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
         return evicted.with_status(
@@ -169,7 +169,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
     excluded = {**builder.facts.excluded, source: MOVING_AWAY}
     request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
     if request.pin is not None:
-        return f"is pinned to {request.pin}"
+        return f"it is pinned to {request.pin}"
     if migration is not None:
         overrides = request.override_reservation or migration.spec.override_reservation
         request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")

@@ -295,7 +295,7 @@ def _pin_rejection(request: Request, fleet: FleetView, policy: PoolPolicy) -> st
 def _describe_pin(request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
-    return f"is pinned to {request.pin}, which {rejection or 'does not exist'}"
+    return f"it is pinned to {request.pin}, which {rejection or 'does not exist'}"
 
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:

@@ -60,7 +60,7 @@ def conditions(resource: SparePool, status: SparePoolStatus, obstacle: LaunchObs
             "Flapping",
             True,
             "ReplacedTooOften",
-            f"{times}: a targetCount of {status.suggested_target} would have kept them",
+            f"{times}: a targetCount of {status.suggested_target} would have avoided this",
         )
     elif find(previous, "Flapping") is not None:
         yield condition("Flapping", False, "Quiet", "the number of spares is stable")

@@ -86,7 +86,7 @@ class Pool:
                     return self._idle.pop() if self._idle else None
                 now = self._environment.monotonic()
                 if now >= deadline:
-                    raise Failed(f"no connection to the database became free within {seconds:g} s")
+                    raise Failed(f"no database connection became available within {seconds:g} s")
                 if not self.exhausted and not self._growing and now >= self._grow_after:
                     self._growing = True
                     self._environment.spawn("connect", self._grow)

@@ -137,7 +137,7 @@ class PostgresStore(SharedStore):
             )
         else:
             advice = (
-                "Use only the host that has them, or restore a backup. To continue without them: "
+                "Connect only to the host that has them, or restore a backup. To continue without them: "
                 "`rmctl backup FILE --store URL`, then `rmctl restore FILE --store URL --replace`"
             )
         raise Refused(
