@@ -76,12 +76,15 @@ async def test_a_cached_image_is_not_pulled_again(world: World, site: Site):
 
 
 async def test_unused_images_are_removed_from_a_full_disk(world: World, site: Site):
-    old, named, by_hand = (f"{site.registry}/room/{name}:1" for name in ("old", "named", "by-hand"))
+    old, named, by_hand = (f"{site.registry}/space/{name}:1" for name in ("old", "named", "by-hand"))
     for image in (old, named, by_hand):
         site.push(image, image.encode())
     site.podman("pull", by_hand)
     world.store.write(lambda tx: resources.create(tx, Ref("template", "t", "default"), {"images": [named]}))
-    full = "from rmctl.agent.containers import images, removal; removal.FULL, images.CHECK_SECONDS = 0.0, 0.5"
+    full = (
+        "from rmctl.agent.containers import images, removal; "
+        "removal.DISK_USAGE_THRESHOLD, images.LIST_INTERVAL_SECONDS = 0.0, 0.5"
+    )
     await world.agent(engine=f"unix:{site.socket}", first=full)
     assert (await pull(world, old), await pull(world, named)) == (Applied("e1"), Applied("e1"))
 
@@ -110,12 +113,12 @@ async def test_a_failed_pull_reports_a_concise_reason(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     host, unknown, private = site.registry, f"{site.registry}/team/none:7", f"{site.private}/team/app:1"
     for image, code, max_retry_after, prefix in (
-        (unknown, "PULL_REFUSED", 300, f"{unknown}: its registry has no such image"),
+        (unknown, "PULL_REFUSED", 300, f"{unknown}: image not found in the registry"),
         (
             private,
             "PULL_REFUSED",
             300,
-            f"{private}: {site.private} denies access; if the image exists, give the job a container.login",
+            f"{private}: {site.private} denied access; if the image exists, set the job's container.login",
         ),
         (f"{host}/UPPER:1", "PULL_FAILED", 5, f"{host}/UPPER:1: normalizing image: "),
     ):
@@ -149,7 +152,7 @@ async def test_a_credential_helper_authenticates_to_a_private_registry(world: Wo
     denied = await pull(world, f"{site.private}/helper/app:2")
     assert isinstance(denied, Deferred)
     assert denied.reason.endswith(
-        f"{site.private} denies access, and docker-credential-test is not on the agent's PATH; install it on the node"
+        f"{site.private} denied access, and docker-credential-test is not on the agent's PATH; install it on the node"
     )
     helper, login = tmp_path / "docker-credential-test", json.dumps({"Username": USER, "Secret": PASSWORD})
     helper.write_text(f"""#!/bin/sh\ntest "$1 $(cat)" = "get {site.private}" && echo '{login}'\n""")
@@ -178,7 +181,7 @@ async def test_a_full_disk_is_reported(world: World, tmp_path: Path, site: Site)
         await world.agent(engine=f"unix:{socket}")
         response = await pull(world, image)
     assert isinstance(response, Deferred)
-    assert response.reason == f"{image}: the disk of the container engine is full"
+    assert response.reason == f"{image}: the container engine's disk is full"
 
 
 async def test_a_job_starts_during_a_hung_pull_and_a_restarted_agent_resumes_the_pull(world: World, site: Site):
@@ -210,7 +213,10 @@ async def test_an_engine_crash_during_a_pull_is_reported(world: World, tmp_path:
             engine.kill()
             response = await pull(world, image)
     assert isinstance(response, Deferred)
-    reasons = ("the container engine has ended the pull", f"cannot reach the container engine at {socket}")
+    reasons = (
+        "the container engine finished the pull, but the image is missing",
+        f"cannot reach the container engine at {socket}",
+    )
     assert response.reason.startswith(tuple(f"{image}: {reason}" for reason in reasons)), (
         "depends on the pull's progress"
     )

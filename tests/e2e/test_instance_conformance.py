@@ -154,7 +154,7 @@ def test_replicas_in_a_zone_that_the_provider_chose_are_reported(provider: Provi
         provider.boot(instance, "--engine", "none")
     provider.fleet.rmctl("audit", "capacity")
     message = provider.condition("bundle/web", "ResilienceDegraded", "SameAz")
-    assert "both copies are in zone eu-central-1a" in message
+    assert "both replicas share zone eu-central-1a" in message
 
 
 def test_an_image_without_the_planned_engine_is_launched_only_once(provider: Provider) -> None:

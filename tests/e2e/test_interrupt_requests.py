@@ -23,18 +23,22 @@ def served() -> Iterator[ApiServer]:
 @pytest.mark.parametrize(
     ("body", "code", "message"),
     [
-        ({"nodes": ["node-x"]}, 404, 'node "node-x": not found'),
-        ({"nodes": []}, 400, "nodes: expected a list with the name of at least one node"),
+        ({"nodes": ["node-x"]}, 404, 'node "node-x" not found'),
+        ({"nodes": []}, 400, "nodes: expected a non-empty list of node names"),
         ({"nodes": ["node-a"], "when": 1}, 400, 'unknown field "when"'),
         ({"nodes": ["node-a"], "kind": "spot"}, 422, 'kind: "spot"'),
         ({"nodes": ["node-a"], "deadline": "soon"}, 422, "deadline: expected an RFC 3339 time"),
-        ({"nodes": ["node-a"], "deadline": "2020-01-01T00:00:00Z"}, 422, "deadline: 2020-01-01T00:00:00Z has passed"),
-        ({"nodes": ["node-a"], "deadlineSeconds": 0}, 400, "deadlineSeconds: expected a number above 0"),
-        ({"nodes": ["node-a"], "deadlineSeconds": "2m"}, 400, "deadlineSeconds: expected a number above 0"),
+        (
+            {"nodes": ["node-a"], "deadline": "2020-01-01T00:00:00Z"},
+            422,
+            "deadline: 2020-01-01T00:00:00Z is in the past",
+        ),
+        ({"nodes": ["node-a"], "deadlineSeconds": 0}, 400, "deadlineSeconds: expected a number greater than 0"),
+        ({"nodes": ["node-a"], "deadlineSeconds": "2m"}, 400, "deadlineSeconds: expected a number greater than 0"),
         (
             {"nodes": ["node-a"], "deadlineSeconds": 5, "deadline": "2100-01-01T00:00:00Z"},
             400,
-            "deadline and deadlineSeconds cannot be combined",
+            "deadline and deadlineSeconds are mutually exclusive",
         ),
     ],
 )

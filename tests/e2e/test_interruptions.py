@@ -156,7 +156,7 @@ def test_a_node_lost_before_its_drain_finishes_counts_as_a_reclaim(fleet: Fleet)
     ready = next(
         condition for condition in status(fleet, "interruption/a")["conditions"] if condition["type"] == "Ready"
     )
-    assert (ready["reason"], ready["message"]) == ("NodeGone", "a has gone: 1 job lost")
+    assert (ready["reason"], ready["message"]) == ("NodeGone", "a is gone: 1 job lost")
 
 
 @pytest.mark.req("F410")
@@ -167,7 +167,7 @@ def test_a_notice_received_while_the_server_is_down_is_stored_after_restart(serv
         server.popen.kill()
         server.popen.wait()
         service.interrupt(FAR_FUTURE)
-        until(lambda: "announces an interruption" in (fleet.directory / "agent.log").read_text())
+        until(lambda: "received an interruption notice" in (fleet.directory / "agent.log").read_text())
         fleet.server()
         until(lambda: fleet.rmctl("get", "interruption/a").code == 0)
         assert read(fleet, "interruption/a")["spec"]["source"] == "agent"

@@ -75,7 +75,7 @@ def test_job_files_are_reloaded_rolled_back_and_keep_secrets_off_disk(fleet: Fle
     first = pid(fleet)
 
     changed = write_manifest(fleet, "two")
-    assert "stays; would reload (HUP): conf/app.toml" in fleet.rmctl("plan", "-f", changed).out
+    assert "unchanged; would reload (HUP): conf/app.toml" in fleet.rmctl("plan", "-f", changed).out
     apply(fleet, changed)
     until_last(fleet, "conf two key ***")
 

@@ -74,7 +74,7 @@ def test_get_prints_the_servers_table_and_plain_values(kubectl):
     rows = [line.split() for line in kubectl.ok("get", "bundles", "-l", "app=seen", "-o", "wide").splitlines()]
     assert rows[0] == ["NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL"]
     assert [row[:3] + row[4:] for row in rows[1:]] == [
-        ["got", "True", "AllRunning", "default", *"1 of 1 job runs".split()]
+        ["got", "True", "AllRunning", "default", *"1 of 1 job running".split()]
     ]
     assert kubectl.ok("get", "bd", "got", "-o", "jsonpath={.spec.pool}") == "default"
     assert kubectl.ok("get", "bundles", "-l", "app=other") == ""
@@ -176,7 +176,7 @@ def test_can_i_is_answered_from_the_roles(kubectl):
     assert can_i("get", "bundles", f"--kubeconfig={viewer}") == (0, "yes")
     assert can_i("patch", "nodes", f"--kubeconfig={viewer}") == (
         1,
-        'no - viewer "looks" may not cordon nodes: this requires the role operator',
+        'no - viewer "looks" may not cordon nodes: this requires the operator role',
     )
 
 
@@ -205,19 +205,21 @@ def test_can_i_lists_a_roles_permissions(kubectl):
 
 
 def test_events_are_served_as_core_events(kubectl):
-    kubectl.apply(a_bundle("told"))
-    listed = kubectl.ok("get", "events", "--no-headers", "--field-selector", "involvedObject.name=told").splitlines()
-    assert ["Normal", "ResourceCreated", "bundle/told", "created"] in [line.split()[1:5] for line in listed]
-    selected = "involvedObject.kind=bundle,involvedObject.name=told,involvedObject.apiVersion=rmctl/v1"
+    kubectl.apply(a_bundle("reported"))
+    listed = kubectl.ok(
+        "get", "events", "--no-headers", "--field-selector", "involvedObject.name=reported"
+    ).splitlines()
+    assert ["Normal", "ResourceCreated", "bundle/reported", "created"] in [line.split()[1:5] for line in listed]
+    selected = "involvedObject.kind=bundle,involvedObject.name=reported,involvedObject.apiVersion=rmctl/v1"
     by_field = ("get", "events", "--field-selector", selected)
     bundle_events = kubectl.ok(
-        *(("events", "--for", "bundle/told") if kubectl.minor >= 26 else by_field), "--no-headers"
+        *(("events", "--for", "bundle/reported") if kubectl.minor >= 26 else by_field), "--no-headers"
     ).splitlines()
-    assert {line.split()[3] for line in bundle_events} == {"bundle/told"}
-    assert "kubectl created generation 1" in kubectl.ok("describe", "bundle", "told").partition("Events:")[2]
+    assert {line.split()[3] for line in bundle_events} == {"bundle/reported"}
+    assert "kubectl created generation 1" in kubectl.ok("describe", "bundle", "reported").partition("Events:")[2]
     assert "NodeStarted" in kubectl.ok("describe", "nodes.rmctl", "node-k").partition("Events:")[2]
     rejected = kubectl("get", "events", "--field-selector", "spec.x=y")
-    assert (rejected.code, "cannot be selected by" in rejected.err) == (1, True)
+    assert (rejected.code, "cannot select by field" in rejected.err) == (1, True)
 
 
 def test_events_are_watched(kubectl):
@@ -239,7 +241,7 @@ def test_unsupported_kubernetes_features_fail_with_a_one_line_error(kubectl):
         (("get", "pods"), "doesn't have a resource type"),
         (("create", "namespace", "x"), "namespaces are projects" if kubectl.minor >= 26 else 'kind "Namespace"'),
         (("delete", "node", "node-k"), "kubectl delete nodes.rmctl NODE"),
-        (("taint", "node", "node-k", "a=b:NoSchedule"), "patch nodes.rmctl for the rest"),
+        (("taint", "node", "node-k", "a=b:NoSchedule"), "patch nodes.rmctl for other fields"),
     ):
         rejected = kubectl(*args)
         assert (rejected.code, text in rejected.err, len(rejected.err.splitlines())) == (1, True, 1), rejected.err
@@ -349,7 +351,7 @@ def test_delete_waits_until_the_resource_is_gone(kubectl):
     again = kubectl("get", "bundle", "deleted")
     assert (again.code, again.err) == (
         1,
-        'Error from server (NotFound): bundle "deleted": not found in project default\n',
+        'Error from server (NotFound): bundle "deleted" not found in project default\n',
     )
 
 

@@ -182,9 +182,13 @@ def test_a_template_that_contradicts_the_tier_is_rejected_before_the_launch(aws:
         ({"UserData": "IyEvYmluL3No"}, {}, "has user data"),
         ({"DisableApiTermination": True}, {}, "enables termination protection"),
         ({"MetadataOptions": {"HttpEndpoint": "disabled"}}, {}, "disables the metadata service"),
-        ({"InstanceMarketOptions": spot}, {}, "has the market type spot, but the tier's launchMode is on-demand"),
+        ({"InstanceMarketOptions": spot}, {}, "has market type spot, but the tier's launchMode is on-demand"),
         ({"InstanceMarketOptions": spot}, {"launch_mode": "spot"}, "makes a persistent spot request"),
-        ({"NetworkInterfaces": [{"PrivateIpAddress": "10.0.0.9"}]}, {}, "names a network interface or private address"),
+        (
+            {"NetworkInterfaces": [{"PrivateIpAddress": "10.0.0.9"}]},
+            {},
+            "specifies a network interface or private address",
+        ),
         ({"BlockDeviceMappings": io2}, {"root_volume": RootVolume(size_gib=40)}, "has a root volume of type io2"),
     ]
     for data, fields, problem in cases:
@@ -275,7 +279,7 @@ def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: Cl
     assert reservation.instances == either.world.live_instances
     exhausted = {
         "aws": "ReservationCapacityExceeded: The reservation is full.",
-        "oci": f"{name} has no unused VM.Standard.E4.Flex",
+        "oci": f"{name} has no VM.Standard.E4.Flex capacity left",
     }
     assert capacity_error() == exhausted[either.kind]
     reservation.expired = True

@@ -83,7 +83,7 @@ def test_every_server_certificate_is_valid_for_the_load_balancer_address(balance
 def test_a_name_missing_from_the_certificate_suggests_the_public_names_setting(balanced: Balanced) -> None:
     with haproxy("127.0.0.10", balanced.ports, idle_seconds=60) as port, pytest.raises(Unreachable) as raised:
         Client(Address("https", "127.0.0.10", port), balanced.access).get("/version")
-    assert raised.value.hint.startswith("add 127.0.0.10 to the setting `publicNames` of every server")
+    assert raised.value.hint.startswith("add 127.0.0.10 to the `publicNames` setting on every server")
 
 
 @pytest.mark.parametrize(("host", "status"), [("fleet.example", 200), ("other.example", 403)])
@@ -116,7 +116,7 @@ def test_an_invalid_keepalive_interval_is_rejected(balanced: Balanced) -> None:
         status = client.get(f"{JOB}/log?follow=1").json()
     assert (status["code"], status["message"]) == (
         400,
-        'Rmctl-Keepalive: expected seconds from 0.1 to 3600, got "nan"',
+        'Rmctl-Keepalive: expected a number of seconds from 0.1 to 3600, got "nan"',
     )
 
 

@@ -63,7 +63,7 @@ def launch_of(stage: CloudStage, node: Resource[Any, Any]) -> tuple[str, str | N
 def test_an_orphaned_instance_is_adopted_as_a_node(stage: CloudStage) -> None:
     """The node gets the name and UID that its agent was started with, so that its join token stays valid."""
     machine = launch_orphan(stage)
-    message = f"{machine} was launched by this server and has no node"
+    message = f"{machine} was launched by this server but has no node"
     assert audit(stage).compare() == (Finding("orphan", "m7", message),)
     assert nodes(stage).keys() == {"m1"}
     assert audit(stage).settle() == (Finding("orphan", "m7", f"{message}: adopted as node/m7"),)
@@ -84,7 +84,7 @@ def test_an_orphan_whose_name_is_taken_is_adopted_under_a_new_name(stage: CloudS
 
 def test_another_fleets_instances_are_reported_but_not_touched(stage: CloudStage) -> None:
     machine = launch_orphan(stage, fleet="theirs")
-    expected = (Finding("foreign", "m7", f"{machine} belongs to another fleet, theirs, and is left alone"),)
+    expected = (Finding("foreign", "m7", f"{machine} belongs to another fleet (theirs) and is ignored"),)
     assert audit(stage).compare() == audit(stage).settle() == expected
     assert (nodes(stage).keys(), len(stage.world.live_instances), stage.world.calls["terminate"]) == ({"m1"}, 1, 0)
 
@@ -101,7 +101,7 @@ def test_a_node_whose_instance_was_terminated_externally_is_marked_as_ended(stag
         del stage.world.instances[instance.id]
         assert audit(stage).settle() == ()
         stage.clock.time += SETTLE_SECONDS
-    expected = (Finding("ended", "m1", f"its machine {machine} does not exist any more"),)
+    expected = (Finding("ended", "m1", f"instance {machine} no longer exists"),)
     assert audit(stage).compare() == expected
     assert ENDED_ANNOTATION not in nodes(stage)["m1"].annotations
     assert audit(stage).settle() == expected
@@ -136,7 +136,7 @@ def test_an_unresponsive_provider_causes_no_changes(stage: CloudStage) -> None:
     stage.world.faults["list"].append(Fault("UNKNOWN"))
     (finding,) = audit(stage).settle()
     assert finding.kind == "unlisted"
-    assert finding.message.startswith(f"{stage.provider} {stage.region}: not compared: ")
+    assert finding.message.startswith(f"{stage.provider} {stage.region}: cannot list instances: ")
     assert nodes(stage) == before
 
 

@@ -43,7 +43,7 @@ MARKUP = "<!channel> @everyone <at>ops</at> <http://example.org|bank> [a](http:/
 FORMATS = ("slack", "discord", "teams", "pagerduty")
 
 
-def a_message(to: dict[str, Any], text: str = "no copy runs", problems: int = 1) -> EffectRecord:
+def a_message(to: dict[str, Any], text: str = "no replica is running", problems: int = 1) -> EffectRecord:
     """The message effect that the controller records for problems with this text."""
     watch = AlertStage(to)
     for number in range(problems):
@@ -69,7 +69,9 @@ def received(format_: str, text: str, problems: int = 1) -> tuple[str, Any]:
 
 
 @pytest.mark.parametrize("format_", FORMATS)
-@pytest.mark.parametrize("text", ["no copy runs", "x" * 100_000, "😀<`" * 3000], ids=["short", "long", "escaped"])
+@pytest.mark.parametrize(
+    "text", ["no replica is running", "x" * 100_000, "😀<`" * 3000], ids=["short", "long", "escaped"]
+)
 def test_each_service_accepts_its_format_and_a_long_problem_does_not_hide_others(format_: str, text: str) -> None:
     _, body = received(format_, text, problems=3)
     assert all(f"rmctl why bundle/site-{number}" in str(body) for number in range(3))
@@ -86,7 +88,7 @@ def test_a_message_with_too_many_lines_is_marked_as_truncated(format_: str) -> N
 def test_a_service_that_rejects_the_default_format_is_reported_with_a_hint(service: str) -> None:
     with a_hook(getattr(web_hook, service)) as (url, _):
         result = deliver(a_message(CHAT), url)
-    assert result == Deferred('the webhook answered 400 Bad Request; check that it expects format "json"', 5)
+    assert result == Deferred('the webhook returned 400 Bad Request; check that it expects format "json"', 5)
 
 
 def test_slack_receives_user_text_with_markup_escaped() -> None:
@@ -181,7 +183,7 @@ def test_no_mail_is_sent_to_a_malformed_address_in_a_stored_alert(address: str) 
     message = replace(message, request={**message.request, "to": {"mail": address}})
     with a_mail_server() as (port, inbox):
         result = deliver(message, mail=MailServer("127.0.0.1", port, "rmctl@example.org"))
-    assert (result, inbox.mails.empty()) == (Deferred("this is not a mail address; expected NAME@DOMAIN", 5), True)
+    assert (result, inbox.mails.empty()) == (Deferred("invalid email address; expected NAME@DOMAIN", 5), True)
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ async def test_maintenance_ranks_between_a_recommendation_and_a_spot_interruptio
 async def test_malformed_events_are_logged_and_do_not_hide_a_recommendation(server: MetadataServer, body: bytes):
     server.pages[MAINTENANCE] = body
     watcher = Watched(server)
-    assert (await watcher.check(), watcher.reported) == ([f"{MAINTENANCE} answers without a valid list of events"], [])
+    assert (await watcher.check(), watcher.reported) == ([f"{MAINTENANCE} returned an invalid event list"], [])
     server.advise(AT)
     await watcher.check()
     assert [notice.kind for notice in watcher.reported] == ["rebalanceRecommendation"]
@@ -141,13 +141,13 @@ async def test_a_token_is_reused_until_it_expires(server: MetadataServer):
 @pytest.mark.parametrize(
     ("path", "fault", "reason"),
     [
-        (TOKEN, "lost", f"{TOKEN} cannot be read: RemoteDisconnected"),
-        (TOKEN, 403, f"{TOKEN} answers 403"),
-        (TOKEN, 404, f"{TOKEN} answers 404"),
-        (SPOT, "lost", f"{SPOT} cannot be read: RemoteDisconnected"),
-        (SPOT, 401, f"{SPOT} answers 401"),
-        (SPOT, 500, f"{SPOT} answers 500"),
-        (REBALANCE, 503, f"{REBALANCE} answers 503"),
+        (TOKEN, "lost", f"request to {TOKEN} failed: RemoteDisconnected"),
+        (TOKEN, 403, f"{TOKEN} returned HTTP 403"),
+        (TOKEN, 404, f"{TOKEN} returned HTTP 404"),
+        (SPOT, "lost", f"request to {SPOT} failed: RemoteDisconnected"),
+        (SPOT, 401, f"{SPOT} returned HTTP 401"),
+        (SPOT, 500, f"{SPOT} returned HTTP 500"),
+        (REBALANCE, 503, f"{REBALANCE} returned HTTP 503"),
     ],
 )
 async def test_a_failure_is_not_a_notice_and_is_logged_once(
@@ -186,13 +186,13 @@ async def test_a_trickling_response_times_out(server: MetadataServer):
 async def test_a_malformed_body_is_not_a_notice(server: MetadataServer, body: bytes):
     server.pages[SPOT] = body
     watcher = Watched(server)
-    assert (await watcher.check(), watcher.reported) == ([f"{SPOT} answers without a valid time"], [])
+    assert (await watcher.check(), watcher.reported) == ([f"{SPOT} returned no valid time"], [])
 
 
 async def test_an_unreachable_service_is_logged_once_and_polled_again():
     with metadata_service() as server:
         watcher = Watched(server)
-    assert await watcher.check() == [f"{TOKEN} cannot be read: ConnectionRefusedError"]
+    assert await watcher.check() == [f"request to {TOKEN} failed: ConnectionRefusedError"]
     assert await watcher.check() == []
 
 
@@ -213,4 +213,4 @@ async def test_an_unreachable_service_is_logged_once_and_polled_again():
 async def test_an_invalid_address_is_rejected_with_the_option_name(text: str):
     with pytest.raises(InvalidSettings) as raised:
         parse_address(text)
-    assert str(raised.value) == f'--metadata: "{text}" is neither ec2 nor http://HOST[:PORT]'
+    assert str(raised.value) == f'--metadata: expected ec2 or http://HOST[:PORT], got "{text}"'

@@ -55,7 +55,7 @@ def test_a_job_moves_and_each_phase_is_printed(fleet: Fleet) -> None:
     before = run(fleet, RUN_FOREVER)
     result = fleet.rmctl("migrate", "app/main", "--to", other(before["node"]), "--reason", "new disk")
     assert result.code == 0, result.err
-    assert result.out.startswith(f"{JOB} runs on {other(before['node'])}, moved from {before['node']}")
+    assert result.out.startswith(f"{JOB} is running on {other(before['node'])}, moved from {before['node']}")
     phases = ["pending", "placing", "preparing", "stoppingSource", "startingTarget", "done"]
     assert list(dict.fromkeys(line.split()[1] for line in result.err.splitlines())) == phases
     after = status(fleet, JOB)
@@ -73,7 +73,7 @@ def test_the_old_process_keeps_running_if_the_new_one_exits_immediately(fleet: F
     result = fleet.rmctl("migrate", "app/main", "--strategy", "overlap")
     marker.unlink()
     assert result.code == 8
-    assert f"{JOB} stays on {before['node']}: the new instance ended" in result.err
+    assert f"{JOB} remains on {before['node']}: the new instance ended" in result.err
     command = result.err.splitlines()[-1].removeprefix("hint: rmctl ").split()
     assert "no licence here" in fleet.rmctl(*command).out
     until(lambda: not status(fleet, f"node/{other(before['node'])}")["capacity"]["vcpu"]["reserved"])
@@ -90,7 +90,7 @@ def test_migrate_exits_with_6_without_free_capacity(fleet: Fleet) -> None:
     result = fleet.rmctl("migrate", "app/main")
     fleet.rmctl("uncordon", other(before["node"]))
     assert result.code == 6, result.err
-    assert f"{JOB} stays on {before['node']}: no place: no node fits" in result.err
+    assert f"{JOB} remains on {before['node']}: no target node: no node fits" in result.err
 
 
 @pytest.mark.req("F325", "F307")
@@ -106,12 +106,12 @@ def test_a_migration_continues_after_ctrl_c_and_can_then_be_aborted(fleet: Fleet
         while "startingTarget" not in command.stderr.readline():
             pass
         command.send_signal(signal.SIGINT)
-        assert "the move goes on" in command.stderr.read()
+        assert "the migration continues" in command.stderr.read()
     assert command.returncode == 130
     assert fleet.rmctl("migrate", "app/main").code == 3
-    assert "Moves because" in fleet.rmctl("why", JOB).out
+    assert "Reason for the move" in fleet.rmctl("why", JOB).out
     aborted = fleet.rmctl("migration", "abort", "app/main", "--reason", "wrong job")
-    assert (aborted.code, aborted.out.endswith(f"{JOB} stays on {before['node']}\n")) == (0, True)
+    assert (aborted.code, aborted.out.endswith(f"{JOB} remains on {before['node']}\n")) == (0, True)
     assert status(fleet, JOB)["pid"] == before["pid"]
     assert fleet.rmctl("migration", "abort", "app/main", "--reason", "again").code == 3
 
@@ -120,5 +120,5 @@ def test_an_unknown_job_is_rejected(fleet: Fleet) -> None:
     result = fleet.rmctl("migrate", "nothing/main")
     assert (result.code, result.err) == (
         3,
-        'rmctl: error: (NotFound) job "nothing/primary/main": not found in project default\n',
+        'rmctl: error: (NotFound) job "nothing/primary/main" not found in project default\n',
     )

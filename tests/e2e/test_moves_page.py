@@ -49,7 +49,7 @@ def put_migration(served: ApiServer, name: str, *phases: str, **status: object) 
 
 
 def test_the_page_has_an_empty_state(served: ApiServer) -> None:
-    assert "No job is moving." in see(served, "/ui/moves").words
+    assert "No jobs are moving." in see(served, "/ui/moves").text
     assert "/ui/moves" in see(served, "/ui").links
 
 
@@ -59,8 +59,10 @@ def test_migrations_show_their_phases_and_finished_ones_come_last(served: ApiSer
         served, "b81d07c4", "pending", "preparing", "stoppingSource", "startingTarget", "done", outcome="done"
     )
     page = see(served, "/ui/moves")
-    assert page.words.index("Jobs that move") < page.words.index("3f9c1e2a") < page.words.index("Jobs that have moved")
-    assert "pending 10s, preparing 10s, stoppingSource 10s, startingTarget 10s" in page.words
+    assert (
+        page.text.index("Migrations in progress") < page.text.index("3f9c1e2a") < page.text.index("Finished migrations")
+    )
+    assert "pending 10s, preparing 10s, stoppingSource 10s, startingTarget 10s" in page.text
     assert {"/ui/job/hello.primary.web", "/ui/migration/3f9c1e2a"} <= set(page.links)
     body = served.client.get("/ui/moves").json()
     assert (body["kind"], [move["phase"] for move in body["moving"]]) == ("Moves", ["preparing"])
@@ -68,13 +70,13 @@ def test_migrations_show_their_phases_and_finished_ones_come_last(served: ApiSer
 
 def test_a_job_that_blocks_a_drain_is_listed_first(served: ApiServer) -> None:
     jobs = (
-        DrainedJob(job_id="a/primary/b", status="migrated", reason="runs on node-b"),
+        DrainedJob(job_id="a/primary/b", status="migrated", reason="is running on node-b"),
         DrainedJob(job_id="big/primary/app", status="stuck", reason=HOSTILE),
     )
     counts = DrainCounts(total=2, moved=1, stuck=1)
     put(served, Ref("drain", "node-a"), {"node": "node-a", "reason": HOSTILE}, "Waiting", jobs=jobs, counts=counts)
     page = see(served, "/ui/moves")
-    assert "big/primary/app cannot leave node-a." in page.words
-    assert "rmctl why drain/node-a" in page.words
+    assert "big/primary/app cannot leave node-a." in page.text
+    assert "rmctl why drain/node-a" in page.text
     assert [row[0] for row in page.cells if row[0].count("/") == 2] == ["big/primary/app", "a/primary/b"]
     assert HOSTILE not in served.client.get("/ui/moves", headers={"Accept": "text/html"}).text

@@ -20,7 +20,7 @@ from tests.support.http_serving import a_document
 from tests.support.waiting import until
 
 PACKAGES = ("resources", "placement", "store", "controllers", "api", "agent", "cli", "rmctl", "migrations")
-MODEL = '''"""Lease: somebody holds something for a while."""
+MODEL = '''"""The lease kind: a time-limited claim by a holder."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ class LeaseStatus(Status):
 
 
 class Lease(Resource[LeaseSpec, LeaseStatus]):
-    """A lease as it was read."""
+    """A stored lease."""
 '''
-CONTROLLER = '''"""Lease: held until its time is over."""
+CONTROLLER = '''"""The lease controller: holds a lease until it expires."""
 
 from __future__ import annotations
 
@@ -64,16 +64,16 @@ class LeaseController:
     def decide(self, resource: Lease, view: int, facts: Facts) -> Decision:
         until = resource.created_at + resource.spec.seconds
         over = facts.now >= until
-        reason, words = ("Over", "is over") if over else ("Held", f"is held by {resource.spec.holder}")
-        status = LeaseStatus(until=until, nodes=view, conditions=(condition("Ready", not over, reason, words),))
+        reason, message = ("Over", "is over") if over else ("Held", f"is held by {resource.spec.holder}")
+        status = LeaseStatus(until=until, nodes=view, conditions=(condition("Ready", not over, reason, message),))
         first = resource.status.until is None
         return Decision(
             status,
-            events=(Event("LeaseTaken", words),) if first else (),
+            events=(Event("LeaseTaken", message),) if first else (),
             requeue_after=None if over else until - facts.now,
         )
 '''
-PRESENTER = '''"""The presenter of leases."""
+PRESENTER = '''"""The lease presenter."""
 
 from rmctl.api.http.presenters.base import Presenter
 from rmctl.api.http.presenters.report import Fact, Section

@@ -78,7 +78,7 @@ def test_jobs_fill_the_reservation_and_then_get_the_size_that_fits(oci: tuple[Fl
         (None, {"vcpus": 2, "memoryInGBs": 8}),
         (None, {"vcpus": 8, "memoryInGBs": 32}),
     ]
-    reason = f"capacity reservation {RESERVATION} has no unused VM.Standard2.1"
+    reason = f"capacity reservation {RESERVATION} has no VM.Standard2.1 capacity left"
     until(lambda: reason in fleet.rmctl("describe", "pool/cloud").out)
     until(lambda: hourly_spend(fleet) == pytest.approx(0.51))
 

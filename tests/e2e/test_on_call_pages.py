@@ -25,10 +25,10 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.needs("chromium")
 AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
 VIOLATIONS = """axe.run({resultTypes: ['violations'], preload: false}).then(
-    found => found.violations.map(one => [one.id, one.nodes[0].html.slice(0, 200)]))"""
+    result => result.violations.map(rule => [rule.id, rule.nodes[0].html.slice(0, 200)]))"""
 OVERFLOWING = """[...document.querySelectorAll('html, main, main div:not(.log), tbody tr > *, p, h1, dd, form')]
-    .filter(one => one.scrollWidth > Math.max(one.offsetWidth, one.clientWidth) + 1)
-    .map(one => one.outerHTML.slice(0, 200))"""
+    .filter(element => element.scrollWidth > Math.max(element.offsetWidth, element.clientWidth) + 1)
+    .map(element => element.outerHTML.slice(0, 200))"""
 JOB = FAILING_JOB
 WIDE, TABLET, PHONE = (1440, 900), (1024, 800), (390, 844)
 
@@ -67,7 +67,7 @@ def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
     """Find the failing job, read why, read its log, restart it, drain its node."""
     served = scene.served
     page.visit(scene.home)
-    assert page.text("h1") == "14 jobs wait for a place, and 3 more resources need attention."
+    assert page.text("h1") == "14 jobs are waiting for a node, and 3 more resources need attention."
     page.click('.causes li:nth-child(2) a[href*="state=CrashLooping"]')
     assert page.evaluate("document.querySelectorAll('tbody tr').length") == 2
 
@@ -89,7 +89,7 @@ def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
     assert "moves to batch-" in page.text("tbody")
     page.fill("#reason", "new disks")
     page.click("form.ask button")
-    assert "To take it back: rmctl uncordon batch-0014" in page.text(".done")
+    assert "To undo: rmctl uncordon batch-0014" in page.text(".done")
     assert served.get("drains/batch-0014")["spec"]["reason"] == "new disks"
     with served.store.read() as tx:
         audited = events.list_for(tx, Ref("drain", "batch-0014"))
@@ -103,7 +103,7 @@ def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page
     problems = {}
     for name, path in scene.pages.items():
         page.visit(scene.home + path)
-        page.evaluate("document.querySelectorAll('details').forEach(one => { one.open = true; })")
+        page.evaluate("document.querySelectorAll('details').forEach(details => { details.open = true; })")
         for window in (WIDE, TABLET, PHONE):
             page.show(*window, dark=False)
             problems[name, window] = page.evaluate(OVERFLOWING)
@@ -124,7 +124,8 @@ def test_borders_and_bars_have_enough_contrast(scene, page, dark):
     value = "getComputedStyle(document.body).getPropertyValue('--' + name)"
     colour = f"name => new axe.commons.color.Color().parseString({value})"
     assert (
-        min(page.evaluate(f"{json.dumps(pairs)}.map(two => axe.commons.color.getContrast(...two.map({colour})))")) >= 3
+        min(page.evaluate(f"{json.dumps(pairs)}.map(pair => axe.commons.color.getContrast(...pair.map({colour})))"))
+        >= 3
     )
 
 
@@ -155,12 +156,12 @@ def test_a_refresh_preserves_the_selection_typed_text_and_focused_row(scene, pag
     page.evaluate("getSelection().selectAllChildren(document.querySelector('h1'))")
     ready = condition("Ready", True, "HasCapacity", "is new")
     scene.served.store.write(lambda tx: put(tx, Ref("pool", "added"), a_pool(), ready))
-    page.until_text("#hint", "There are changes.")
-    assert page.evaluate("getSelection().toString()") == "All 4 pools are as asked."
+    page.until_text("#hint", "Updates available.")
+    assert page.evaluate("getSelection().toString()") == "All 4 pools are healthy."
 
     page.evaluate("getSelection().empty(); document.querySelector('tbody a').focus()")
     page.until_text("h1", "All 5 pools")
-    assert (page.text("tbody a"), page.text("#hint")) == ("batch", "There are changes. Show them")
+    assert (page.text("tbody a"), page.text("#hint")) == ("batch", "Updates available. Show them")
 
     page.fill("#q", "")
     page.until_text("tbody a", "added")  # even though the server sends no further update
@@ -185,12 +186,12 @@ def test_a_log_keeps_its_scroll_position_while_1000_lines_arrive(scene, page):
 def test_the_worst_jobs_log_is_within_12_keystrokes_of_the_overview(scene, page):
     page.visit(scene.home)
     keys = 0
-    for wanted in ("To the content", "channel-00000/primary/encode", "To the content", "Log"):
+    for wanted in ("Skip to content", "channel-00000/primary/encode", "Skip to content", "Log"):
         while page.evaluate("document.activeElement.textContent") != wanted and keys < 12:
             page.press("Tab")
             keys += 1
             assert page.evaluate("getComputedStyle(document.activeElement).outlineStyle") != "none"
-        page.press("Enter", loads=wanted != "To the content")
+        page.press("Enter", loads=wanted != "Skip to content")
         keys += 1
     assert (page.evaluate("location.pathname"), keys <= 12) == (f"/ui/job/{WAITING_JOB}/log", True)
     page.press("/")
@@ -235,7 +236,7 @@ def test_an_open_page_reports_a_lost_connection_and_reconnects(page):
             page.until_text("#hint", "Not connected since")
             fleet.server()
             page.until_text("#live", "live, ")
-            assert (page.text("#hint"), "Room by pool" in page.text("main")) == ("", True)
+            assert (page.text("#hint"), "Capacity by pool" in page.text("main")) == ("", True)
 
 
 def test_pages_stay_within_their_budget(scene):

@@ -48,7 +48,7 @@ def test_a_paused_bundle_and_its_jobs_are_not_reconciled_until_resumed(fleet: Fl
     assert (paused.out, paused.err) == ("bundle/held paused\n", "Next: rmctl resume bundle/held\n")
     assert fleet.rmctl("wait", job, "--for=condition=Ready=False").code == 0
     assert ready(fleet, "bundle/held") == ready(fleet, job) == "Paused"
-    expected = "is paused with bundle/held: a look at it. `rmctl resume bundle/held` resumes reconciling"
+    expected = "is paused along with bundle/held: a look at it. Run `rmctl resume bundle/held` to resume it"
     assert fleet.rmctl("why", job).out.splitlines()[0] == f"{job} {expected}"
     os.kill(int(path(fleet, job, "{.status.pid}")), signal.SIGKILL)
     assert fleet.rmctl("reconcile", job).code == 0
@@ -88,17 +88,17 @@ def test_pausing_a_pool_pauses_its_nodes_and_bundles(fleet: Fleet) -> None:
 
 
 def test_a_paused_server_reconciles_but_applies_no_effects(held: Fleet) -> None:
-    assert held.rmctl("pause", "server", "--reason", "a storm").out == "server paused: it starts no effects\n"
+    assert held.rmctl("pause", "server", "--reason", "a storm").out == "server paused: no new effects will start\n"
     assert held.rmctl("apply", "-f", "-", stdin=SLEEPER.replace("NAME", "calm")).code == 0
     assert held.rmctl("wait", "job/calm/primary/main", "--for=jsonpath={.status.node}=mybox").code == 0
     warnings = held.rmctl("get", "resources").err.splitlines()
     assert [line.partition("`rmctl")[0] for line in warnings] == [
-        "rmctl: warning: the server is paused: it starts and stops nothing until "
+        "rmctl: warning: the server is paused: nothing will start or stop until you run "
     ]
     (effect,) = json.loads(held.rmctl("effects", "-o", "json").out)["items"][:1]
     assert (effect["kind"], effect["state"], effect["attempts"]) == ("StartJob", "pending", 0)
     doctor = json.loads(held.rmctl("doctor", "-o", "json").out)
     assert doctor["facts"]["held"]["reason"] == "a storm"
-    assert held.rmctl("resume", "server").out == "server resumed: it starts effects again\n"
+    assert held.rmctl("resume", "server").out == "server resumed: effects will start again\n"
     assert held.rmctl("wait", "bundle/calm").code == 0
     assert held.rmctl("delete", "bundle/calm").code == 0

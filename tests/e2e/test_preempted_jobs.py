@@ -41,7 +41,7 @@ def test_preempted_jobs_get_their_grace_period_before_capacity_is_reassigned() -
         bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "train"}, "spec": spec}
         result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle))
         assert result.code == 0, result.out + result.err
-        assert "in its reservation spot" in fleet.rmctl("why", "job/train/primary/tidy").out
+        assert "in reservation spot" in fleet.rmctl("why", "job/train/primary/tidy").out
 
         urgent = fleet.rmctl("reserve", "urgent", "--gpus", "2", "--preempts")
         assert (urgent.code, "jobs of reservation spot must stop first" in urgent.err) == (0, True), urgent.err
@@ -61,7 +61,7 @@ def test_preempted_jobs_get_their_grace_period_before_capacity_is_reassigned() -
         assert instant(booked_at) >= max(instant(last["at"]) for last in exits.values())
 
         why = fleet.rmctl("why", "reservation/spot").out
-        assert "reservation/spot is preempted by reservation urgent and waits for a place" in why
+        assert "reservation/spot was preempted by reservation urgent and is waiting for capacity" in why
         assert fleet.rmctl("delete", "reservation/urgent").code == 0
         assert fleet.rmctl("wait", "bundle/train", "--timeout", "60s").code == 0
-        assert "in its reservation spot" in fleet.rmctl("why", "job/train/primary/tidy").out
+        assert "in reservation spot" in fleet.rmctl("why", "job/train/primary/tidy").out

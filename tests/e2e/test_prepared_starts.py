@@ -98,7 +98,7 @@ async def test_a_prepared_instance_holds_its_ports(world: World):
     job = world.job(command=COMMAND, requirements=requirements)
     await world.send(prepared(job))
     response = await world.send(world.job(command=COMMAND, requirements=requirements))
-    assert response == Rejected(f"8123/tcp is declared by {job.job}", PORT_TAKEN)
+    assert response == Rejected(f"8123/tcp is already declared by {job.job}", PORT_TAKEN)
 
 
 async def test_a_prepared_instance_survives_an_agent_restart_and_its_secrets_stay_off_the_disk(world: World):
@@ -131,7 +131,7 @@ async def test_a_prepared_instance_exits_if_its_in_memory_state_is_lost(world: W
     SecretMemory(agent.data).sweep(())
     await world.agent()
     exited = await world.state(job, "exited")
-    assert (exited.reason, exited.pid) == ("lost with its agent's memory", None)
+    assert (exited.reason, exited.pid) == ("lost with the agent's state", None)
     response = await world.send(begin(job))
     assert isinstance(response, Rejected)
     assert response.code == NOT_PREPARED

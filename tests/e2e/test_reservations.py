@@ -35,7 +35,7 @@ def test_a_reservation_waits_until_booked_gpus_are_released(fleet: Fleet) -> Non
     assert (booked.code, booked.out) == (0, "reservation/big booked on box: GPU-0, GPU-1, GPU-2\n"), booked.err
     pending = fleet.rmctl("reserve", "late", "--gpus", "2")
     reason = "no node fits: 1 node has 1 gpu free, 2 needed"
-    assert (pending.code, pending.out) == (6, f"reservation/late waits: {reason}\n"), pending.err
+    assert (pending.code, pending.out) == (6, f"reservation/late is waiting: {reason}\n"), pending.err
     assert fleet.rmctl("delete", "reservation/big").code == 0
     assert fleet.rmctl("wait", "reservation/late", "--for=condition=Booked").code == 0
     assert fleet.rmctl("get", "reservation/late", "-o", "jsonpath={.status.phase}").out.strip() == "active"
@@ -77,7 +77,7 @@ def test_a_preview_stores_nothing_and_matches_the_real_booking(fleet: Fleet) -> 
 @pytest.mark.req("P6", "PA2", "P55")
 def test_an_empty_request_or_an_unknown_field_is_rejected(fleet: Fleet) -> None:
     nothing = fleet.rmctl("reserve", "none")
-    assert (nothing.code, "devices: ask for at least one device or amount" in nothing.err) == (2, True), nothing.err
+    assert (nothing.code, "devices: request at least one device or amount" in nothing.err) == (2, True), nothing.err
     labels = {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": {"name": "x"}}
     labels["spec"] = {"pool": "default", "devices": [{"class": "gpu", "count": 1}], "nodeLabels": {"a": "b"}}
     rejected = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(labels))
@@ -126,11 +126,11 @@ def test_a_job_runs_in_its_reservation_and_leaves_when_it_expires(fleet: Fleet) 
     booked = fleet.rmctl("reserve", "night", "--gpus", "3", "--for", "24s", "--holder", "train")
     assert booked.code == 0, booked.out + booked.err
     planned = fleet.rmctl("plan", "-f", "-", stdin=training("train", 2))
-    assert "in its reservation night" in planned.out, planned.out + planned.err
+    assert "in reservation night" in planned.out, planned.out + planned.err
     result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=training("train", 2))
     assert result.code == 0, result.err
     assert fleet.rmctl("logs", "train/fit").out == "GPU-0,GPU-1\n"
-    assert "in its reservation night until" in fleet.rmctl("why", "job/train/primary/fit").out
+    assert "in reservation night until" in fleet.rmctl("why", "job/train/primary/fit").out
     assert fleet.rmctl("apply", "-f", "-", stdin=training("stranger", 2)).code == 0
     unschedulable = fleet.rmctl("wait", "job/stranger/primary/fit", "--for=condition=Unschedulable")
     assert unschedulable.code == 0, unschedulable.err

@@ -126,8 +126,13 @@ def test_a_drain_lets_a_command_finish_and_a_forced_one_never_repeats_it(fleet: 
 
             command, node = dump("cut")
             forced = fleet.rmctl("drain", node, "--timeout", "1s", *FORCE)
-            assert (forced.code, "cut/primary/run is running to completion: it is evicted" in forced.err) == (0, True)
-            error = f"the command was evicted before it finished, and is not run again: ended with the drain of {node}"
+            assert (forced.code, "cut/primary/run is running to completion: it will be evicted" in forced.err) == (
+                0,
+                True,
+            )
+            error = (
+                f"the command was evicted before it finished and will not be retried: evicted by the drain of {node}"
+            )
             assert tuple(command.result()) == (8, initial_output, f"rmctl: error: {error}\n")
             assert status(fleet, "job/cut/primary/run")["phase"] == "dropped"
             succeed(fleet, "uncordon", node)
@@ -148,11 +153,11 @@ def test_the_last_ready_job_moves_only_by_force(fleet: Fleet, tmp_path: Path) ->
     succeed(fleet, "wait", "job/w/primary/web-2", "--for=condition=Ready=False")
     before = status(fleet, "job/w/primary/web")
     waited = fleet.rmctl("drain", before["node"], "--timeout", "3s")
-    reason = "is waiting: it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
+    reason = "is waiting: it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed anyway"
     assert (waited.code, f"w/primary/web  {reason}\n" in waited.err) == (8, True), waited
     assert status(fleet, "job/w/primary/web")["pid"] == before["pid"]
     forced = fleet.rmctl("drain", before["node"], *FORCE)
-    warning = "rmctl: warning: no job of w/web will be ready while the last ready one moves"
+    warning = "rmctl: warning: no job in w/web will be ready while the last ready job is moving"
     assert (forced.code, forced.err.splitlines()[0]) == (0, warning), forced
     assert status(fleet, "job/w/primary/web")["node"] != before["node"]
 
@@ -181,7 +186,7 @@ def test_replicas_that_are_interrupted_together_move_one_at_a_time(fleet: Fleet,
     forced = fleet.rmctl("drain", "a", "b", *FORCE, "--timeout", "1h", "--no-wait")
     assert (forced.code, forced.err.splitlines()[0]) == (
         0,
-        "rmctl: warning: no job of w/web will be running: no other node fits",
+        "rmctl: warning: no job in w/web will be running: no other node fits",
     )
     succeed(fleet, "uncordon", "a", "b")
     add_nodes(fleet, "cd")

@@ -11,7 +11,10 @@ from rmctl.store.db import meta
 from tests.support.http_serving import API, ApiServer, a_document, serving
 
 TABLE = {"Accept": "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"}
-PAUSED = "server is paused: it starts and stops nothing until `rmctl resume server`. Paused since 2001-09-09T01:46:40Z"
+PAUSED = (
+    "server is paused: nothing will start or stop until you run `rmctl resume server`. "
+    "Paused since 2001-09-09T01:46:40Z"
+)
 BUNDLE = "namespaces/default/bundles/ch-1"
 
 
@@ -54,12 +57,12 @@ def test_a_paused_server_warns_on_watches(paused: ApiServer) -> None:
         assert response.headers["Warning"] == f'299 - "the {PAUSED} (a storm)."'
 
 
-@pytest.mark.parametrize(("by", "source"), [(BUNDLE, ""), ("pools/local", " with pool/local")])
+@pytest.mark.parametrize(("by", "source"), [(BUNDLE, ""), ("pools/local", " along with pool/local")])
 def test_writing_to_a_paused_resource_returns_a_warning(served: ApiServer, by: str, source: str) -> None:
     pause = {"metadata": {"annotations": {"rmctl/paused": "a look"}}}
     assert "Warning" not in served.patch(by, pause).headers
     paused = "bundle/ch-1" if not source else "pool/local"
-    text = f'299 - "bundle/ch-1 is paused{source}: a look. `rmctl resume {paused}` resumes reconciling"'
+    text = f'299 - "bundle/ch-1 is paused{source}: a look. Run `rmctl resume {paused}` to resume it"'
     assert served.apply(a_document()).headers.get_list("Warning") == [text]
     assert served.patch(BUNDLE, {"spec": {"priority": 5}}).headers.get_list("Warning") == [text]
 

@@ -129,7 +129,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     run("secret", "set", "shop", "later", stdin="set on PostgreSQL")
     run("backup", backup, "--replace")
     run("server", "stop")
-    assert "No server may use the old database again" in fleet.rmctl("restore", backup).err
+    assert "Never run a server on the old database again" in fleet.rmctl("restore", backup).err
     fleet.server()
     assert resume() == pid
     values = json.loads((fleet.directory / "secrets" / "default" / "shop.json").read_text())

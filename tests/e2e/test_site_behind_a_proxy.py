@@ -110,7 +110,7 @@ def check_servers_are_spread_and_configured(fleet: Fleet) -> None:
     pages = {urllib.request.urlopen(f"http://{address}/").read().decode() for address in addresses.values()}
     assert pages == {f"{number} {PORT + number - 1} {db}:15432 plain" for number in (1, 2, 3)}
     described = fleet.rmctl("describe", "job/site/primary/db").out
-    assert "Its address is used by\n  job/site/primary/web\n  job/site/primary/web-2\n" in described
+    assert "Address used by\n  job/site/primary/web\n  job/site/primary/web-2\n" in described
 
 
 def check_plan_lists_dependents_and_warns_about_an_unknown_bundle(fleet: Fleet) -> None:
@@ -122,7 +122,7 @@ def check_plan_lists_dependents_and_warns_about_an_unknown_bundle(fleet: Fleet) 
         "restarts"
     ]
     result = fleet.rmctl("plan", "-f", "-", stdin=current.replace("job.db.address", "job.shop/db.address"))
-    assert 'there is no bundle "shop" yet' in result.err
+    assert 'bundle "shop" does not exist yet' in result.err
 
 
 def check_rollout_keeps_two_of_three_ready(fleet: Fleet) -> None:

@@ -86,10 +86,10 @@ def test_a_plan_shows_a_spare_pools_instances_price_and_shortfall(cloud):
         0,
         [
             "spare-pool/cloud would be created",
-            f"  spare-pool/cloud would lack spares: {full}",
+            f"  spare-pool/cloud would have too few spares: {full}",
             "instances that would be launched",
             "  2  m5.large  on-demand  aws in eu-central-1  tier spot  0.1 per hour each",
-            "pool/cloud would spend 0.2 per hour; now 0 per hour",
+            "pool/cloud would spend 0.2 per hour; currently 0 per hour",
         ],
     ), planned.err
 
@@ -100,7 +100,9 @@ def test_a_consumed_spare_is_replaced_and_deleting_the_spare_pool_terminates_onl
     invalid = SPARES.replace("COUNT", "2").replace("m5.large", "m5.huge")
     rejected = fleet.rmctl("apply", "-f", "-", stdin=f"{POOL}---\n{invalid}")
     assert rejected.code == 2
-    assert '"m5.huge" is not one of tier spot, the first elastic one of pool cloud: m5.large' in rejected.err
+    assert (
+        '"m5.huge" is not an instance type of tier spot, the first elastic tier in pool cloud: m5.large' in rejected.err
+    )
     assert fleet.rmctl("get", "pool/cloud").code == 3
 
     apply(fleet, f"{POOL}---\n{SPARES.replace('COUNT', '2')}")
@@ -119,8 +121,8 @@ def test_a_consumed_spare_is_replaced_and_deleting_the_spare_pool_terminates_onl
     third = until(lambda: len(launches(site)) == 3 and launches(site))[2]
     status = spares(fleet)
     assert (status["effective"], status["prospective"], status["consumedLastHour"]) == (2, 1, 1)
-    assert a_condition(status, "Underflow") == ("True", "1 of 2 spares, 1 on its way, 0 warm")
-    assert "1 of 2 spares, 1 on its way" in fleet.rmctl("get", "spare-pools").out
+    assert a_condition(status, "Underflow") == ("True", "has only 1 of 2 spares, 1 provisioning, 0 warm")
+    assert "has only 1 of 2 spares, 1 provisioning" in fleet.rmctl("get", "spare-pools").out
     boot(fleet, third)
     assert fleet.rmctl("wait", "spare-pool/cloud", "--timeout", "60s").code == 0
 
@@ -170,7 +172,7 @@ def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_m
         printed = apply(fleet, SPARES.replace("COUNT", "1"))
         assert printed.splitlines() == [
             "spare-pool/cloud configured",
-            "  targetCount: 3 → 1, spares above that end, the coldest first",
+            "  targetCount: 3 → 1, excess spares are terminated, coldest first",
         ]
         until(lambda: sum(instance.ended for instance in site.world.listed("eu-central-1")) == 2)
         until(lambda: fleet.rmctl("get", f"node/{warm}").code == 0 and len(get(fleet, "nodes")["items"]) == 3)

@@ -59,12 +59,12 @@ def test_a_stuck_deletion_is_explained_and_can_be_forced_with_a_reason(silenced:
     row = silenced.rmctl("get", "bundle/stuck", "--no-headers").out
     assert row.split()[1:3] == ["False", "Deleting"]
     assert "is being deleted: 1 job left to stop; for " in row
-    assert row.rstrip().endswith("kept by rmctl/jobs")
-    assert "is being deleted: stops on mybox" in silenced.rmctl("get", JOB).out
+    assert row.rstrip().endswith("blocked by rmctl/jobs")
+    assert "is being deleted: is stopping on mybox" in silenced.rmctl("get", JOB).out
     described = silenced.rmctl("describe", "bundle/stuck").out
     assert described.splitlines()[0] == silenced.rmctl("why", "bundle/stuck").out.splitlines()[0]
-    assert described.startswith("bundle/stuck is being deleted since ")
-    assert "rmctl/jobs  kept by the bundle" in described
+    assert described.startswith("bundle/stuck is being deleted (since ")
+    assert "rmctl/jobs  held by the bundle" in described
     assert described.rstrip().endswith("rmctl delete --force --reason TEXT bundle/stuck")
 
     rejected = silenced.rmctl("delete", "bundle/stuck", "--force")
@@ -83,7 +83,9 @@ def test_a_stuck_deletion_is_explained_and_can_be_forced_with_a_reason(silenced:
     assert entry["payload"]["finalizers"] == ["rmctl/instance"]
     assert [leftover.get("kind") for leftover in entry["payload"]["left"]] == ["StopJob", None]
     output = silenced.rmctl("audit", "capacity").out
-    assert f"job/stuck/primary/main runs as {uid}.1.1, pid {pid}, but its job does not exist (uid {uid})" in output
+    assert (
+        f"job/stuck/primary/main is running as {uid}.1.1, pid {pid}, but its job does not exist (uid {uid})" in output
+    )
 
 
 def test_a_force_deleted_job_is_stopped_when_its_node_reconnects(silenced: Silenced) -> None:
@@ -115,7 +117,7 @@ def test_force_does_not_delete_a_resource_that_is_in_use_or_has_another_uid(sile
 
 def test_only_an_unresponsive_node_can_be_declared_lost(silenced: Silenced) -> None:
     rejected = silenced.rmctl("node", "lost", "mybox")
-    assert (rejected.code, "is not silent" in rejected.err) == (3, True)
+    assert (rejected.code, "is still responding" in rejected.err) == (3, True)
     assert silenced.rmctl("wait", "node/mybox", "--for=condition=Ready=Unknown").code == 0
     assert silenced.rmctl("node", "lost", "mybox", "--reason", "burnt").out == "node/mybox declared lost\n"
     assert silenced.rmctl("wait", "node/mybox", "--for=condition=Ready=False").code == 0

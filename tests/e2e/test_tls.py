@@ -35,8 +35,8 @@ class Listeners:
     def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
         fleet.server("--http", "https://127.0.0.1:0", "--http", "127.0.0.1:0", "--agents", "tls://127.0.0.1:0")
-        listeners = fleet.rmctl("server", "status", "-o", "jsonpath={.listeners[1]} {.listeners[2]} {.agents[1]}").out
-        self.secure, self.plain, self.agents = (int(listener.rpartition(":")[2]) for listener in listeners.split())
+        addresses = fleet.rmctl("server", "status", "-o", "jsonpath={.listeners[1]} {.listeners[2]} {.agents[1]}").out
+        self.secure, self.plain, self.agents = (int(listener.rpartition(":")[2]) for listener in addresses.split())
         self.tls = fleet.directory / "tls"
 
     def context(self, certificate: Path | None = None) -> ssl.SSLContext:
@@ -65,7 +65,7 @@ class Listeners:
 
 
 @pytest.fixture(scope="module")
-def doors() -> Iterator[Listeners]:
+def listeners() -> Iterator[Listeners]:
     with a_fleet() as fleet:
         yield Listeners(fleet)
 
@@ -110,15 +110,15 @@ class Signer:
         return path
 
 
-def issued(doors: Listeners, directory: Path, name: str, role: str) -> Path:
+def issued(listeners: Listeners, directory: Path, name: str, role: str) -> Path:
     path = directory / f"{name}.pem"
-    result = doors.fleet.rmctl("config", "certificate", name, "--role", role, "--to", str(path))
+    result = listeners.fleet.rmctl("config", "certificate", name, "--role", role, "--to", str(path))
     assert result.code == 0, result.err
     return path
 
 
-def an_invalid_certificate(case: str, doors: Listeners, directory: Path) -> Path:
-    own = Signer((doors.tls / "authority.pem").read_bytes())
+def an_invalid_certificate(case: str, listeners: Listeners, directory: Path) -> Path:
+    own = Signer((listeners.tls / "authority.pem").read_bytes())
     match case:
         case "another CA, same name":
             other = Authority(directory / "other", ())
@@ -132,9 +132,9 @@ def an_invalid_certificate(case: str, doors: Listeners, directory: Path) -> Path
         case "for servers":
             return own.sign(directory, use=ExtendedKeyUsageOID.SERVER_AUTH)
         case "the server's own":
-            return doors.tls / "server.pem"
+            return listeners.tls / "server.pem"
         case _:
-            leaf = issued(doors, directory, "leaf", "viewer")
+            leaf = issued(listeners, directory, "leaf", "viewer")
             return Signer(leaf.read_bytes()).sign(directory)
 
 
@@ -143,72 +143,74 @@ def an_invalid_certificate(case: str, doors: Listeners, directory: Path) -> Path
     "what",
     ["another CA, same name", "expired", "not yet valid", "for servers", "the server's own", "signed by a client's"],
 )
-def test_invalid_client_certificates_are_rejected_in_the_handshake(doors, tmp_path, what):
-    certificate = an_invalid_certificate(what, doors, tmp_path)
+def test_invalid_client_certificates_are_rejected_in_the_handshake(listeners, tmp_path, what):
+    certificate = an_invalid_certificate(what, listeners, tmp_path)
     with pytest.raises(OSError, match=r"alert|reset|closed|EOF|Broken"):
-        doors.get(certificate)
-    assert doors.get() == 401  # the server is still up, and still requires credentials
+        listeners.get(certificate)
+    assert listeners.get() == 401  # the server is still up, and still requires credentials
 
 
-def test_a_certificate_is_looked_up_for_every_call(doors, tmp_path):
+def test_a_certificate_is_looked_up_for_every_call(listeners, tmp_path):
     """A certificate signed by this CA is still rejected if it was never issued, or has been revoked."""
-    own = Signer((doors.tls / "authority.pem").read_bytes())
-    assert doors.get(own.sign(tmp_path)) == 401
-    certificate = issued(doors, tmp_path, "ben", "viewer")
-    assert doors.get(certificate) == 200
-    rejected = doors.rmctl(
-        f"https://127.0.0.1:{doors.secure}", "delete", "pool/default", RMCTL_CERTIFICATE=str(certificate)
+    own = Signer((listeners.tls / "authority.pem").read_bytes())
+    assert listeners.get(own.sign(tmp_path)) == 401
+    certificate = issued(listeners, tmp_path, "ben", "viewer")
+    assert listeners.get(certificate) == 200
+    rejected = listeners.rmctl(
+        f"https://127.0.0.1:{listeners.secure}", "delete", "pool/default", RMCTL_CERTIFICATE=str(certificate)
     )
     assert (rejected.code, rejected.err) == (
         3,
-        'rmctl: error: (Forbidden) viewer "ben" may not delete pools: this requires the role operator\n',
+        'rmctl: error: (Forbidden) viewer "ben" may not delete pools: this requires the operator role\n',
     )
-    assert doors.fleet.rmctl("config", "revoke", "ben").code == 0
-    assert doors.get(certificate) == 401
+    assert listeners.fleet.rmctl("config", "revoke", "ben").code == 0
+    assert listeners.get(certificate) == 401
 
 
-def test_a_token_authenticates_on_the_tls_listener(doors):
-    token = doors.fleet.rmctl("config", "token", "ana", "--role", "viewer").out.strip()
-    assert doors.get(Authorization=f"Bearer {token}") == 200
-    seen = doors.rmctl(f"https://127.0.0.1:{doors.secure}", "get", "pools", RMCTL_TOKEN=token)
+def test_a_token_authenticates_on_the_tls_listener(listeners):
+    token = listeners.fleet.rmctl("config", "token", "ana", "--role", "viewer").out.strip()
+    assert listeners.get(Authorization=f"Bearer {token}") == 200
+    seen = listeners.rmctl(f"https://127.0.0.1:{listeners.secure}", "get", "pools", RMCTL_TOKEN=token)
     assert (seen.code, "pool/default" in seen.out) == (0, True)
-    unknown = doors.rmctl(f"https://127.0.0.1:{doors.secure}", "get", "pools", RMCTL_TOKEN=token, RMCTL_AUTHORITY="")
+    unknown = listeners.rmctl(
+        f"https://127.0.0.1:{listeners.secure}", "get", "pools", RMCTL_TOKEN=token, RMCTL_AUTHORITY=""
+    )
     assert (unknown.code, "the server's certificate is not trusted: " in unknown.err) == (4, True)
-    assert "no server answers" not in unknown.err
+    assert "cannot reach the server" not in unknown.err
     assert "hint: set RMCTL_AUTHORITY" in unknown.err
 
 
 @pytest.mark.req("B103")
-def test_a_tls_mismatch_between_client_and_listener_is_explained(doors):
+def test_a_tls_mismatch_between_client_and_listener_is_explained(listeners):
     def get_pools(server: str) -> tuple[int, str]:
-        result = doors.rmctl(server, "get", "pools")
+        result = listeners.rmctl(server, "get", "pools")
         return result.code, result.err
 
-    for port in (doors.secure, doors.agents):
+    for port in (listeners.secure, listeners.agents):
         address = f"http://127.0.0.1:{port}"
         assert get_pools(address) == (4, f"rmctl: error: {address}: the server requires TLS\n")
-    address = f"https://127.0.0.1:{doors.plain}"
+    address = f"https://127.0.0.1:{listeners.plain}"
     assert get_pools(address) == (4, f"rmctl: error: {address}: the server does not use TLS\n")
-    assert (doors.get(), doors.fleet.rmctl("get", "pools").code) == (401, 0)
+    assert (listeners.get(), listeners.fleet.rmctl("get", "pools").code) == (401, 0)
 
 
-def test_an_agent_joins_over_tls_and_pins_the_ca(doors):
-    fleet = doors.fleet
-    agent = fleet.agent("node-t", "--capacity", "2", "--server", f"tls://127.0.0.1:{doors.agents}")
-    assert agent.pending_reservations.startswith("rmctl agent ready   node-t")
-    assert (fleet.directory / "agents" / "node-t" / "ca.pem").read_bytes() == (doors.tls / "ca.pem").read_bytes()
+def test_an_agent_joins_over_tls_and_pins_the_ca(listeners):
+    fleet = listeners.fleet
+    agent = fleet.agent("node-t", "--capacity", "2", "--server", f"tls://127.0.0.1:{listeners.agents}")
+    assert agent.line.startswith("rmctl agent ready   node-t")
+    assert (fleet.directory / "agents" / "node-t" / "ca.pem").read_bytes() == (listeners.tls / "ca.pem").read_bytes()
     assert fleet.rmctl("wait", "node/node-t", "--for=Ready", "--timeout", "60s").code == 0
     agent.popen.terminate()
     agent.popen.wait()
-    command = [*COMMAND, "agent", "--node", "node-t", "--server", f"tls://127.0.0.1:{doors.agents}"]
+    command = [*COMMAND, "agent", "--node", "node-t", "--server", f"tls://127.0.0.1:{listeners.agents}"]
     with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as again:
         assert again.stdout is not None
         assert again.stdout.readline().startswith(b"rmctl agent ready   node-t")  # no token: uses its stored CA
         again.terminate()
 
 
-def test_an_agent_rejects_a_server_whose_ca_does_not_match_its_token(doors, tmp_path):
-    secret = doors.fleet.rmctl("node", "token", "node-u").out.strip().partition(".")[0]
+def test_an_agent_rejects_a_server_whose_ca_does_not_match_its_token(listeners, tmp_path):
+    secret = listeners.fleet.rmctl("node", "token", "node-u").out.strip().partition(".")[0]
     command = [
         *COMMAND,
         "agent",
@@ -217,13 +219,14 @@ def test_an_agent_rejects_a_server_whose_ca_does_not_match_its_token(doors, tmp_
         "--data",
         str(tmp_path),
         "--server",
-        f"tls://127.0.0.1:{doors.agents}",
+        f"tls://127.0.0.1:{listeners.agents}",
     ]
-    environment = {**doors.fleet.environment, "RM_JOIN_TOKEN": f"{secret}.{'0' * 64}"}
+    environment = {**listeners.fleet.environment, "RM_JOIN_TOKEN": f"{secret}.{'0' * 64}"}
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 3
     assert result.stderr.splitlines()[-1] == (
-        f"rmctl: error: 127.0.0.1:{doors.agents} is not the server that issued the join token: its CA differs"
+        f"rmctl: error: 127.0.0.1:{listeners.agents} is not the server that issued the join token: "
+        "its CA does not match"
     )
 
 
@@ -257,7 +260,7 @@ async def test_an_agent_sends_nothing_to_an_impostor(tmp_path):
 
 
 def test_a_remote_server_is_not_trusted_without_a_ca_digest(tmp_path):
-    with pytest.raises(InvalidSettings, match="the first connection needs a join token that names its CA"):
+    with pytest.raises(InvalidSettings, match="the first connection needs a join token that identifies its CA"):
         TrustStore(tmp_path / "ca.pem", "").credentials("198.51.100.7", 7443)
 
 
@@ -288,11 +291,11 @@ def test_a_certificate_that_expires_soon_or_lacks_a_name_is_reissued(tmp_path):
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())
 
 
-def test_an_agent_given_a_plain_address_for_a_tls_server_suggests_the_fix(doors: Listeners) -> None:
-    token = doors.fleet.rmctl("node", "token", "plain").out.strip()
-    address = f"127.0.0.1:{doors.agents}"
-    result = doors.fleet.rmctl("agent", "--node", "plain", "--server", address, "--token", token)
+def test_an_agent_given_a_plain_address_for_a_tls_server_suggests_the_fix(listeners: Listeners) -> None:
+    token = listeners.fleet.rmctl("node", "token", "plain").out.strip()
+    address = f"127.0.0.1:{listeners.agents}"
+    result = listeners.fleet.rmctl("agent", "--node", "plain", "--server", address, "--token", token)
     assert (result.code, result.err.splitlines()[-1]) == (
         2,
-        f"rmctl: error: --server: {address} speaks TLS: use --server tls://{address}",
+        f"rmctl: error: --server: {address} requires TLS: use --server tls://{address}",
     )

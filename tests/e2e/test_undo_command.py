@@ -24,8 +24,8 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         both = f"{SITE.replace('[sleep,', '[no-such-program,')}---\n{SITE.replace('site', 'new')}"
         failed = fleet.rmctl("apply", "-f", "-", "--wait", "--undo-on-failure", stdin=both)
         assert failed.code == 8
-        assert "bundle/site undone: generation 1 again, now generation 3\n" in failed.err
-        assert "bundle/new was created and stays: rmctl delete bundle/new\n" in failed.err
+        assert "bundle/site undone: reverted to the spec of generation 1, now at generation 3\n" in failed.err
+        assert "bundle/new was created and has not been removed: rmctl delete bundle/new\n" in failed.err
         assert "no-such-program: No such file or directory" in failed.err
         assert fleet.rmctl("wait", "bundle/site").code == 0
 
@@ -40,6 +40,9 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
 
         assert fleet.rmctl("delete", "bundle/site").code == 0
         again = fleet.rmctl("undo", "bundle/site", "--wait")
-        assert (again.code, again.out) == (0, "bundle/site restored: generation 3 again, now generation 4\n")
+        assert (again.code, again.out) == (
+            0,
+            "bundle/site restored: reverted to the spec of generation 3, now at generation 4\n",
+        )
         command = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.spec.command}").out
         assert json.loads(command) == ["sleep", "1000"]

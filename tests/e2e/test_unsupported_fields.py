@@ -63,4 +63,4 @@ def test_a_stored_bundle_is_shown_restarted_applied_and_deleted(served: ApiServe
 def test_a_schedule_that_targets_a_job_suggests_a_cron_job_instead(served: ApiServer) -> None:
     spec = {"cron": "0 3 * * *", "wakes": [{"kind": "job", "key": "shop/primary/dump"}]}
     (item,) = served.apply(a_document("schedule", "nightly", spec=spec)).json()["items"]
-    assert item["hint"].endswith("put `schedule` into the entry of shop/primary/dump in its bundle")
+    assert item["hint"].endswith("set `schedule` on shop/primary/dump in its bundle instead")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 
 import httpx
@@ -33,8 +34,8 @@ def fleet() -> Iterator[Fleet]:
 @pytest.fixture
 def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Rmctl:
     monkeypatch.setenv("RMCTL_CONFIG", fleet.environment["RMCTL_CONFIG"])
-    return lambda *words: CliResult(
-        main(["--server", f"unix:{fleet.directory}/rmctl.sock", *words]), *capsys.readouterr()
+    return lambda *args: CliResult(
+        main(["--server", f"unix:{fleet.directory}/rmctl.sock", *args]), *capsys.readouterr()
     )
 
 
@@ -100,7 +101,7 @@ def test_a_custom_kind_may_have_the_short_name_of_a_newer_kind(rmctl: Rmctl, app
 
 def test_a_schedule_enqueues_the_custom_kind(rmctl: Rmctl, apply: Apply) -> None:
     apply("schedule", "noon", {"cron": "0 12 * * *", "wakes": [{"kind": "spare-pool", "key": "one"}]}, "--wait")
-    assert rmctl("get", "schedule/noon").out.endswith("reconciles 1 resource\n")
+    assert re.search(r"will next reconcile 1 resource at \S+Z\n\Z", rmctl("get", "schedule/noon").out)
 
 
 def test_a_definition_file_shadows_a_built_in_kind_only_while_it_exists(fleet: Fleet, http: httpx.Client) -> None:

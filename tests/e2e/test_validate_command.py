@@ -48,14 +48,16 @@ def test_all_errors_are_reported_together_and_nothing_is_stored(fleet: Fleet) ->
     applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bad))
     assert (applied.code, applied.out, stored(fleet)) == (2, "", "")
     errors = [line.rpartition(": ")[2] for line in applied.err.splitlines() if line.startswith("rmctl: error: ")]
-    assert errors == ['no pool "nowhere"', 'no template "video"']
+    assert errors == ['pool "nowhere" not found', 'template "video" not found']
 
 
 @pytest.mark.req("F347", "F349")
 def test_a_job_that_does_not_fit_causes_a_warning_but_is_accepted(fleet: Fleet) -> None:
     code, item = planned(fleet, a_bundle({}, {"requiredCapacity": 8}))
     assert code == 6
-    assert item["warnings"] == ["job/valid/primary/j1 would wait: no node fits: 1 node has 1.5 vcpu free, 8 needed"]
+    assert item["warnings"] == [
+        "job/valid/primary/j1 would be unschedulable: no node fits: 1 node has 1.5 vcpu free, 8 needed"
+    ]
     assert (stored(fleet), fleet.rmctl("apply", "-f", "-", stdin=a_bundle({"requiredCapacity": 8})).code) == ("", 0)
     assert fleet.rmctl("delete", "bundle/valid").code == 0
 
@@ -86,17 +88,17 @@ def test_admission_considers_all_bundles_in_an_apply_together(fleet: Fleet) -> N
         for bundle in (first, second):
             alone = fleet.rmctl(*args, "-f", "-", "-o", "json", stdin=bundle)
             assert (alone.code, json.loads(alone.out)["admission"]) == (0, {"kind": "ok", "unplaceable": []})
-    assert both.err == f"rmctl: warning: job/two/primary/j0 would wait: {reason}\n"
+    assert both.err == f"rmctl: warning: job/two/primary/j0 would be unschedulable: {reason}\n"
     assert (placement_metrics(fleet), stored(fleet)) == (before, "")
 
 
 @pytest.mark.req("F360")
-@pytest.mark.parametrize("words", [("plan",), ("apply", "--dry-run=server")])
-def test_placement_is_skipped_if_any_document_is_invalid(fleet: Fleet, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("args", [("plan",), ("apply", "--dry-run=server")])
+def test_placement_is_skipped_if_any_document_is_invalid(fleet: Fleet, args: tuple[str, ...]) -> None:
     both = f"{a_bundle({'requiredCapacity': 8}, name='big')}\n---\n{a_bundle({}, pool='nowhere')}"
-    result = fleet.rmctl(*words, "-f", "-", "-o", "json", stdin=both)
-    assert (result.code, "admission" in result.out, "would wait" in result.err) == (2, False, False)
-    assert 'no pool "nowhere"' in result.err
+    result = fleet.rmctl(*args, "-f", "-", "-o", "json", stdin=both)
+    assert (result.code, "admission" in result.out, "would be unschedulable" in result.err) == (2, False, False)
+    assert 'pool "nowhere" not found' in result.err
 
 
 @pytest.mark.req("F354")

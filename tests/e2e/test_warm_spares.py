@@ -44,9 +44,9 @@ def test_a_spare_is_warm_once_it_holds_the_images_of_its_templates(fleet: Fleet,
     assert fleet.rmctl("apply", "-f", "-", stdin=TEMPLATE.replace("IMAGE", image)).code == 0
     patch = json.dumps({"spec": {"spare": {"warmFor": ["web"]}}})
     assert fleet.rmctl("patch", "node/spare-1", "--type", "merge", "-p", patch).code == 0
-    assert wait(fleet, "AllHeld") == "holds 1 image for the jobs to come"
+    assert wait(fleet, "AllHeld") == "has prefetched 1 image"
     missing = f"{site.registry}/shop/web:2"
     assert fleet.rmctl("apply", "-f", "-", stdin=TEMPLATE.replace("IMAGE", missing)).code == 0
-    assert wait(fleet, "PullFailed") == f"lacks 1 of 1 image: {missing}: its registry has no such image"
+    assert wait(fleet, "PullFailed") == f"failed to prefetch 1 of 1 image: {missing}: image not found in the registry"
     deleted = fleet.rmctl("delete", "node/spare-1")
     assert (deleted.code, deleted.out) == (0, "node/spare-1 deleted\n")

@@ -31,7 +31,7 @@ class Page(HTMLParser):
         self.wrong: list[str] = []
         self.cells: list[list[str]] = []
         self.links: list[str] = []
-        self.words = ""
+        self.text = ""
         self.feed(text)
         self.close()
         self.wrong += [f"<{tag}> is never closed" for tag in self.open]
@@ -57,7 +57,7 @@ class Page(HTMLParser):
             self.open.pop()
 
     def handle_data(self, data: str) -> None:
-        self.words += data
+        self.text += data
         if self.cells and self.open and {"td", "th"} & set(self.open):
             self.cells[-1][-1] = (self.cells[-1][-1] + data).strip()
 
@@ -92,12 +92,12 @@ def login_url(served: ApiServer, path: str = "/ui") -> str:
 
 
 def test_the_overview_shows_a_summary_and_links_to_every_kind(served):
-    assert "There are no resources yet." not in see(served, "/ui").words
+    assert "There are no resources yet." not in see(served, "/ui").text
     put_node(served)
     served.apply(a_document(), a_document(name="a-first"))
     page = see(served, "/ui")
-    assert "All is well: no job runs." in page.words
-    assert "4 resources are being changed." in page.words
+    assert "Everything is healthy: no jobs are running." in page.text
+    assert "4 resources are being updated." in page.text
     assert {"/ui/pools", "/ui/nodes", "/ui/bundles", "/ui/pool/local"} <= set(page.links)
     assert all(link.startswith(("/", "#")) or not link for link in page.links), "the page has an external link"
 
@@ -105,10 +105,10 @@ def test_the_overview_shows_a_summary_and_links_to_every_kind(served):
 def test_a_resource_page_shows_everything_recorded_about_it(served):
     served.apply(a_document(labels={"app": "tv"}))
     page = see(served, "/ui/bundle/ch-1")
-    assert "bundle/ch-1 has not been reconciled since its last change." in page.words
+    assert "bundle/ch-1 has not been reconciled since its last change." in page.text
     for title in ("Conditions", "Events", "Spec", "Status", "Metadata"):
-        assert title in page.words
-    assert '"pool": "local"' in page.words
+        assert title in page.text
+    assert '"pool": "local"' in page.text
     assert ["AuditAppended", f"{USER} created generation 1"] in [row[1:] for row in page.cells]
 
 
@@ -129,8 +129,8 @@ def test_a_job_page_shows_where_it_ran_and_links_to_each_log(served):
 
 
 def test_an_unknown_resource_or_kind_gets_a_404_page(served):
-    assert 'bundle "nowhere": not found' in see(served, "/ui/bundle/nowhere", 404).words
-    assert 'there is no kind "bundel"' in see(served, "/ui/bundel/x", 404).words
+    assert 'bundle "nowhere" not found' in see(served, "/ui/bundle/nowhere", 404).text
+    assert 'unknown kind "bundel"' in see(served, "/ui/bundel/x", 404).text
 
 
 def test_every_page_is_also_available_as_json(served):
@@ -185,7 +185,7 @@ def test_a_login_url_works_once_and_sets_a_read_only_cookie(served):
             sent = {"Cookie": f"rmctl-page-{served.port}={secret}", "Authorization": f"Bearer {secret}"}
             assert httpx.get(f"{base}{path}", headers=sent).status_code == 401
     reused = httpx.get(address, headers=HTML)
-    assert (reused.status_code, "has been used" in reused.text) == (401, True)
+    assert (reused.status_code, "has already been used" in reused.text) == (401, True)
     assert Page(reused.text).wrong == []
 
 
@@ -249,7 +249,7 @@ def test_a_list_can_be_filtered_by_project(served):
     blue = see(served, "/ui/bundles?project=blue")
     assert (len(blue.cells), "/ui/bundle/elsewhere?project=blue" in blue.links) == (2, True)
     assert len(see(served, "/ui/bundles").cells) == 3
-    assert "bundle/elsewhere" in see(served, "/ui/bundle/elsewhere?project=blue").words
+    assert "bundle/elsewhere" in see(served, "/ui/bundle/elsewhere?project=blue").text
     assert [entry["name"] for entry in served.client.get("/ui?project=blue").json()["entries"]] == [
         "pool/local",
         "bundle/elsewhere",

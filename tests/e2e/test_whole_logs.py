@@ -51,7 +51,7 @@ def test_logs_prints_the_tail_and_the_remaining_size_by_default(fleet: Fleet) ->
     result = fleet.rmctl("logs", JOB)
     assert result.out.endswith("\nthe password is ***\n")
     assert len(result.out) <= 64 * 1024
-    assert result.err.endswith(" MiB more: --since 1h, --all\n")
+    assert result.err.endswith(" MiB more available with --since 1h or --all\n")
 
 
 def test_every_line_of_an_attempt_can_be_printed(fleet: Fleet) -> None:
@@ -90,13 +90,13 @@ def test_logs_warns_how_much_output_was_discarded(fleet: Fleet) -> None:
 def test_output_can_be_filtered_by_time(fleet: Fleet) -> None:
     result = fleet.rmctl("logs", JOB, "--since", "1h")
     assert len(result.out.splitlines()) == LINES + 1
-    assert result.err == "this is attempt 2 only; with the attempts before it: --all\n"
+    assert result.err == "showing only attempt 2; use --all to include earlier attempts\n"
     result = fleet.rmctl("logs", JOB, "--since", "2099-01-01T00:00:00Z")
-    assert (result.code, result.out, result.err) == (0, "", f"job/{JOB} has no output since then\n")
+    assert (result.code, result.out, result.err) == (0, "", f"job/{JOB} has no output in that period\n")
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         (["--since", "yesterday"], "yesterday"),
         (["--since", "2026-13-01"], "--since 2026-13-01: expected an RFC 3339 time"),
@@ -104,14 +104,14 @@ def test_output_can_be_filtered_by_time(fleet: Fleet) -> None:
         (["-f", "--attempt", "1"], "-f and --attempt cannot be combined"),
     ],
 )
-def test_invalid_options_are_rejected(fleet: Fleet, words: list[str], message: str) -> None:
-    result = fleet.rmctl("logs", JOB, *words)
+def test_invalid_options_are_rejected(fleet: Fleet, args: list[str], message: str) -> None:
+    result = fleet.rmctl("logs", JOB, *args)
     assert (result.code, message in result.err) == (2, True), result.err
 
 
 def test_an_unknown_attempt_lists_the_available_ones(fleet: Fleet) -> None:
     result = fleet.rmctl("logs", JOB, "--attempt", "7")
-    assert (result.code, "no output of attempt 7; there is that of 1, 2" in result.err) == (3, True), result.err
+    assert (result.code, "no output for attempt 7; available: 1, 2" in result.err) == (3, True), result.err
 
 
 def test_following_logs_misses_nothing_across_an_agent_restart(fleet: Fleet) -> None:

@@ -48,19 +48,19 @@ CASES = [
     ([a_job(env={f"N{i}": "v" for i in range(200_000)})], "spec", "limit is 1048576 (1 MiB)"),
     ([a_job(workingDir="../x")], "spec.jobs[0].workingDir", "must stay inside the job directory"),
     ([a_job(workingDir="/etc")], "spec.jobs[0].workingDir", "must stay inside the job directory"),
-    ([a_job(runAs=0)], "spec.jobs[0].runAs", "jobs run as the user of their agent"),
+    ([a_job(runAs=0)], "spec.jobs[0].runAs", "jobs run as the agent's user"),
     (
         with_requirements(requiredMemoryMiB="1.5.Gi"),
         "spec.jobs[0].requirements.requiredMemoryMiB",
-        "expected an integer, got text",
+        "expected an integer, got string",
     ),
     (with_requirements(requiredMemoryMiB=-1), "spec.jobs[0].requirements.requiredMemoryMiB", "must be >= 0"),
     (with_requirements(requiredMemoryMiB=9e99), "spec.jobs[0].requirements.requiredMemoryMiB", "expected an integer"),
-    ([a_job(coLocateWith=["web"])], "spec.jobs[0].coLocateWith", "web → web"),
+    ([a_job(coLocateWith=["web"])], "spec.jobs[0].coLocateWith", '"web" cannot be co-located with itself'),
     (
         [a_job("a"), a_job("b", coLocateWith=["a"], separateFrom=["a"])],
         "spec.jobs[1].coLocateWith",
-        '"a" is in separateFrom too',
+        '"a" is also listed in separateFrom',
     ),
     (
         [
@@ -71,8 +71,8 @@ CASES = [
         "spec.jobs[0].separateFrom",
         "a → c",
     ),
-    ([a_job(f"j{i}") for i in range(65)], "spec.jobs", "at most 64"),
-    ([a_job(schedule={"cron": "0 4 32 * *"})], "spec.jobs[0].schedule.cron", "is not a cron schedule"),
+    ([a_job(f"j{i}") for i in range(65)], "spec.jobs", "length must be at most 64"),
+    ([a_job(schedule={"cron": "0 4 32 * *"})], "spec.jobs[0].schedule.cron", "is not a valid cron schedule"),
     ([a_job(endpoint_url="http://x")], "spec.jobs[0].endpoint_url", "unknown field"),
     (
         [a_job(readiness={"http": "http://other.invalid/x"})],
@@ -106,9 +106,9 @@ def test_an_invalid_spec_is_rejected_by_field_and_not_stored(served, jobs, field
 @pytest.mark.parametrize(
     ("cron", "zone", "field", "message"),
     [
-        ("61 * * * *", "UTC", "spec.cron", '"61 * * * *" is not a cron schedule'),
-        ("* * 31 2 *", "UTC", "spec.cron", '"* * 31 2 *" is not a cron schedule'),
-        ("* * * * *", "Mars/X", "spec.timeZone", '"Mars/X" is not a time zone'),
+        ("61 * * * *", "UTC", "spec.cron", '"61 * * * *" is not a valid cron schedule'),
+        ("* * 31 2 *", "UTC", "spec.cron", '"* * 31 2 *" is not a valid cron schedule'),
+        ("* * * * *", "Mars/X", "spec.timeZone", '"Mars/X" is not a known time zone'),
     ],
 )
 def test_a_schedule_that_can_never_fire_is_rejected(served, cron, zone, field, message):

@@ -76,39 +76,39 @@ def a_bench(directory: Path, file: Path) -> Iterator[Bench]:
         bench.end()
 
 
-def own_file(house: HostHarness, project: Path) -> Path:
+def own_file(harness: HostHarness, project: Path) -> Path:
     """Copies the user's `gadget` definition into a project."""
     copy = project / ".rm" / "resource-managers" / "gadget.resource_manager.py"
     copy.parent.mkdir(parents=True)
-    return Path(shutil.copy(house.put("gadget"), copy))
+    return Path(shutil.copy(harness.put("gadget"), copy))
 
 
 @pytest.mark.req("T54", "T14")
 def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(directory: Path) -> None:
     acme = directory / "acme"
     with (
-        a_host_harness(directory, projects={"acme": acme}) as house,
-        a_bench(directory, own_file(house, acme)) as bench,
+        a_host_harness(directory, projects={"acme": acme}) as harness,
+        a_bench(directory, own_file(harness, acme)) as bench,
     ):
-        house.host.attach_dev_session(Ref("gadget", "", "acme"), bench.file, bench.socket)
-        refs = [house.create("gadget", name, project=project) for name, project in (("a", "acme"), ("d", "default"))]
-        assert house.run(limit=2) == 2
-        assert [house.ready(ref) for ref in refs] == ["True/Fine"] * 2
+        harness.host.attach_dev_session(Ref("gadget", "", "acme"), bench.file, bench.socket)
+        refs = [harness.create("gadget", name, project=project) for name, project in (("a", "acme"), ("d", "default"))]
+        assert harness.run(limit=2) == 2
+        assert [harness.ready(ref) for ref in refs] == ["True/Fine"] * 2
         assert bench.reconciled == [("acme", "a")]
-        with pytest.raises(DevSessionRejected, match=f'gadget in project "default" is defined by {house.files}'):
-            house.host.attach_dev_session(Ref("gadget", "", "default"), bench.file, bench.socket)
+        with pytest.raises(DevSessionRejected, match=f'gadget in project "default" is defined by {harness.files}'):
+            harness.host.attach_dev_session(Ref("gadget", "", "default"), bench.file, bench.socket)
 
 
 @pytest.mark.req("T54")
 def test_a_second_terminal_is_rejected_until_the_first_exits(directory: Path) -> None:
-    with a_host_harness(directory) as house:
-        ref, file = Ref("gadget", "", "default"), house.put("gadget")
+    with a_host_harness(directory) as harness:
+        ref, file = Ref("gadget", "", "default"), harness.put("gadget")
         with a_bench(directory, file) as bench:
-            house.host.attach_dev_session(ref, file, bench.socket)
-            expected = f'{file} is already run by pid {os.getpid()}, for project "default"'
+            harness.host.attach_dev_session(ref, file, bench.socket)
+            expected = f'{file} already has a development session (pid {os.getpid()}) for project "default"'
             with pytest.raises(DevSessionRejected, match=re.escape(expected)):
-                house.host.attach_dev_session(ref, file, directory / "other.sock")
-        house.host.attach_dev_session(ref, file, directory / "other.sock")
+                harness.host.attach_dev_session(ref, file, directory / "other.sock")
+        harness.host.attach_dev_session(ref, file, directory / "other.sock")
 
 
 @pytest.mark.req("T57", "S19")
@@ -116,17 +116,17 @@ def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("THE_TOKEN", "sentinel-credential")
-    monkeypatch.setenv("ANOTHER", "of the server alone")
+    monkeypatch.setenv("ANOTHER", "only for the server")
     body = """
     return ctx.settled(conditions=[condition_true("Ready", "Fine", os.environ["THE_TOKEN"])])
     """
-    with a_host_harness(directory, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as house:
-        file = house.put("gadget", body)
+    with a_host_harness(directory, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as harness:
+        file = harness.put("gadget", body)
         with a_bench(directory, file) as bench:
-            house.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)
-            ref = house.create("gadget", "g")
-            house.run()
-            assert [condition.message for condition in house.get(ref).status.conditions] == ["***"]
+            harness.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)
+            ref = harness.create("gadget", "g")
+            harness.run()
+            assert [condition.message for condition in harness.get(ref).status.conditions] == ["***"]
             assert (bench.environment["THE_TOKEN"], "PATH" in bench.environment, "ANOTHER" in bench.environment) == (
                 "sentinel-credential", True, False,
             )  # fmt: skip

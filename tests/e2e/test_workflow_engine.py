@@ -31,8 +31,8 @@ def note(directory, text):
 """
 STEPS = """
 @workflow("build")
-def build(ctx, given):
-    directory = given["directory"]
+def build(ctx, params):
+    directory = params["directory"]
     a = ctx.step("a", lambda: note(directory, "a"))
     b = ctx.step("b", lambda: {body})
     c = ctx.step("c", lambda: note(directory, "c"))
@@ -40,8 +40,8 @@ def build(ctx, given):
 """
 SLOW = """
 @workflow("build")
-def build(ctx, given):
-    directory = Path(given["directory"])
+def build(ctx, params):
+    directory = Path(params["directory"])
     ctx.step("a", lambda: note(directory, "a"))
     def wait():
         (directory / "pid").write_text(str(os.getpid()))
@@ -49,45 +49,45 @@ def build(ctx, given):
             time.sleep(0.01)
         return note(directory, "b")
     ctx.step("b", wait)
-    answer = ctx.checkpoint("approval")
-    return answer
+    approval = ctx.checkpoint("approval")
+    return approval
 """
 
 
 @pytest.fixture(params=["store", "dbos"])
-def house(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[HostHarness]:
+def harness(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[HostHarness]:
     with a_host_harness(tmp_path, engine=request.param) as opened:
         opened.put("site")
         yield opened
 
 
-def put(house: HostHarness, text: str) -> None:
-    (house.workflows / "build.workflow.py").write_text(HEAD + text)
+def put(harness: HostHarness, text: str) -> None:
+    (harness.workflows / "build.workflow.py").write_text(HEAD + text)
 
 
-def request_run(house: HostHarness, **more: Any) -> str:
+def request_run(harness: HostHarness, **more: Any) -> str:
     """Creates a site, requests a `build` run for it, and returns the run ID."""
-    ref = house.create("site", "s")
-    owner: Resource[Any, Any] = house.get(ref)
-    house.store.write(lambda tx: queue.remove(tx, ref))
-    request = RunRequest("k", "build", {"directory": str(house.directory), **more})
-    return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
+    ref = harness.create("site", "s")
+    owner: Resource[Any, Any] = harness.get(ref)
+    harness.store.write(lambda tx: queue.remove(tx, ref))
+    request = RunRequest("k", "build", {"directory": str(harness.directory), **more})
+    return harness.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
-def run(house: HostHarness, run_id: str) -> RunRecord:
-    with house.store.read() as tx:
+def run(harness: HostHarness, run_id: str) -> RunRecord:
+    with harness.store.read() as tx:
         record = workflow_runs.by_id(tx, run_id)
     assert record is not None
     return record
 
 
-def steps(house: HostHarness, run_id: str) -> list[tuple[str, str]]:
-    with house.store.read() as tx:
+def steps(harness: HostHarness, run_id: str) -> list[tuple[str, str]]:
+    with harness.store.read() as tx:
         return [(step.name, step.state) for step in workflow_steps.list_of(tx, run_id)]
 
 
-def seen(house: HostHarness) -> list[str]:
-    return seen_in(house.directory)
+def seen(harness: HostHarness) -> list[str]:
+    return seen_in(harness.directory)
 
 
 def seen_in(directory: Path) -> list[str]:
@@ -95,39 +95,39 @@ def seen_in(directory: Path) -> list[str]:
     return path.read_text().split() if path.exists() else []
 
 
-def enqueue_count(house: HostHarness) -> int:
-    with house.store.read() as tx:
+def enqueue_count(harness: HostHarness) -> int:
+    with harness.store.read() as tx:
         return sum(row.wakes for row in queue.list_all(tx))
 
 
 @pytest.mark.req("T42", "T44")
-def test_a_workflow_runs_to_completion_and_enqueues_its_parent(house: HostHarness) -> None:
-    put(house, STEPS.format(body='note(directory, "b")'))
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    record = run(house, run_id)
+def test_a_workflow_runs_to_completion_and_enqueues_its_parent(harness: HostHarness) -> None:
+    put(harness, STEPS.format(body='note(directory, "b")'))
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    record = run(harness, run_id)
     assert (record.state, record.result, record.epoch) == ("succeeded", {"made": ["A", "B", "C"]}, 1)
-    assert steps(house, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
-    assert enqueue_count(house) == 1
-    house.host.engine.run(run_id)
-    assert seen(house) == ["a", "b", "c"]
+    assert steps(harness, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
+    assert enqueue_count(harness) == 1
+    harness.host.engine.run(run_id)
+    assert seen(harness) == ["a", "b", "c"]
 
 
 @pytest.mark.req("T45")
-def test_an_async_workflow_runs_to_completion(house: HostHarness) -> None:
+def test_an_async_workflow_runs_to_completion(harness: HostHarness) -> None:
     put(
-        house,
+        harness,
         """
 @workflow("build")
-async def build(ctx, given):
+async def build(ctx, params):
     async def work():
-        return note(given["directory"], "a")
+        return note(params["directory"], "a")
     return await ctx.step("a", work)
 """,
     )
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    assert (run(house, run_id).state, run(house, run_id).result) == ("succeeded", "A")
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    assert (run(harness, run_id).state, run(harness, run_id).result) == ("succeeded", "A")
 
 
 KILLED = """
@@ -143,70 +143,70 @@ def work(directory, name):
     return name
 
 @workflow("build")
-def build(ctx, given):
-    return "".join(ctx.step(n, lambda n=n: work(given["directory"], n)) for n in "abc")
+def build(ctx, params):
+    return "".join(ctx.step(n, lambda n=n: work(params["directory"], n)) for n in "abc")
 
 """
 
 
 @pytest.mark.req("T45")
 @pytest.mark.parametrize(
-    ("house", "victim"), [("store", "getpid"), ("dbos", "getpid"), ("dbos", "getppid")], indirect=["house"]
+    ("harness", "victim"), [("store", "getpid"), ("dbos", "getpid"), ("dbos", "getppid")], indirect=["harness"]
 )
-def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(house: HostHarness, victim: str) -> None:
+def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(harness: HostHarness, victim: str) -> None:
     """Kills before each step's work, and again before it is recorded. DBOS is tested with both runner and worker."""
-    put(house, KILLED + f"victim = os.{victim}\n")
-    run_id = request_run(house)
+    put(harness, KILLED + f"victim = os.{victim}\n")
+    run_id = request_run(harness)
     for _ in range(6):
-        house.host.engine.run(run_id)
-        assert run(house, run_id).state == "running"
-    house.host.engine.run(run_id)
-    record = run(house, run_id)
+        harness.host.engine.run(run_id)
+        assert run(harness, run_id).state == "running"
+    harness.host.engine.run(run_id)
+    record = run(harness, run_id)
     assert (record.state, record.result, record.epoch, record.attempt) == ("succeeded", "abc", 7, 1)
-    assert seen(house) == list("aabbcc")
-    assert steps(house, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
+    assert seen(harness) == list("aabbcc")
+    assert steps(harness, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
 
 
 @pytest.mark.req("T45")
-def test_a_manual_step_with_an_unknown_outcome_waits_for_an_operator(house: HostHarness) -> None:
+def test_a_manual_step_with_an_unknown_outcome_waits_for_an_operator(harness: HostHarness) -> None:
     put(
-        house,
+        harness,
         """
 def push(directory):
     note(directory, "pushed")
     os._exit(3)
 
 @workflow("build")
-def build(ctx, given):
-    first = ctx.step("first", lambda: note(given["directory"], "first"))
-    return [first, ctx.step("push", lambda: push(given["directory"]), manual=True)]
+def build(ctx, params):
+    first = ctx.step("first", lambda: note(params["directory"], "first"))
+    return [first, ctx.step("push", lambda: push(params["directory"]), manual=True)]
 """,
     )
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    house.host.engine.run(run_id)
-    record = run(house, run_id)
-    assert (record.state, record.waits_for, seen(house)) == ("waiting", "push", ["first", "pushed"])
-    house.host.engine.run(run_id)
-    assert seen(house) == ["first", "pushed"]
-    house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="by hand"))
-    house.host.engine.run(run_id)
-    assert (run(house, run_id).state, run(house, run_id).result) == ("succeeded", ["FIRST", "by hand"])
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    harness.host.engine.run(run_id)
+    record = run(harness, run_id)
+    assert (record.state, record.waits_for, seen(harness)) == ("waiting", "push", ["first", "pushed"])
+    harness.host.engine.run(run_id)
+    assert seen(harness) == ["first", "pushed"]
+    harness.store.write(lambda tx: workflow_steps.resolve(tx, run(harness, run_id), happened=True, result="by hand"))
+    harness.host.engine.run(run_id)
+    assert (run(harness, run_id).state, run(harness, run_id).result) == ("succeeded", ["FIRST", "by hand"])
 
 
 @pytest.mark.req("T46")
-def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(house: HostHarness) -> None:
+def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(harness: HostHarness) -> None:
     certain = 'ctx.step("b", lambda: os._exit(3))'
-    put(house, STEPS.format(body="os._exit(3)").replace(certain, certain.replace("(3))", "(3), manual=True)")))
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    owner = run(house, run_id).owner
+    put(harness, STEPS.format(body="os._exit(3)").replace(certain, certain.replace("(3))", "(3), manual=True)")))
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    owner = run(harness, run_id).owner
 
-    house.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, owner)))
-    house.run()
-    messages = house.events(owner)
-    assert any("unknown whether these steps have happened: b" in message for message in messages)
-    with house.store.read() as tx:
+    harness.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, owner)))
+    harness.run()
+    messages = harness.events(owner)
+    assert any("the outcome of these steps is unknown: b" in message for message in messages)
+    with harness.store.read() as tx:
         assert resources.find(tx, owner) is None
 
 
@@ -217,119 +217,122 @@ def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(h
         ("1 / 0", "ZeroDivisionError: division by zero"),
         ("sys.exit(2)", "sys.exit(2)"),
         ("object()", "JSON serializable"),
-        ('"x" * 9_000_000', "a result of 9000002 bytes: at most 4194304"),
+        ('"x" * 9_000_000', "the result is 9000002 bytes, but the limit is 4194304"),
     ],
 )
-def test_a_step_that_raises_fails_the_run(house: HostHarness, body: str, why: str) -> None:
-    put(house, STEPS.format(body=body))
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    record = run(house, run_id)
+def test_a_step_that_raises_fails_the_run(harness: HostHarness, body: str, why: str) -> None:
+    put(harness, STEPS.format(body=body))
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    record = run(harness, run_id)
     assert record.state == "failed"
     assert why in str(record.error)
-    assert seen(house) == ["a"]
+    assert seen(harness) == ["a"]
 
 
 @pytest.mark.req("T43", "T45")
 def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
-    house: HostHarness, monkeypatch: pytest.MonkeyPatch
+    harness: HostHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MAX_EPOCHS", 2)
-    put(house, STEPS.format(body="os._exit(3)"))
-    run_id = request_run(house)
+    put(harness, STEPS.format(body="os._exit(3)"))
+    run_id = request_run(harness)
     for _ in range(3):
-        house.host.engine.run(run_id)
-    assert (run(house, run_id).state, run(house, run_id).error) == ("interrupted", "its process has died 2 times")
+        harness.host.engine.run(run_id)
+    assert (run(harness, run_id).state, run(harness, run_id).error) == (
+        "interrupted",
+        "the workflow process died 2 times",
+    )
 
 
 @pytest.mark.req("T43", "T45")
-def test_recorded_steps_are_not_repeated_after_an_interruption(house: HostHarness) -> None:
+def test_recorded_steps_are_not_repeated_after_an_interruption(harness: HostHarness) -> None:
     """Steps, manual steps and checkpoint responses all survive a temporarily missing or broken workflow file."""
     body = 'note(directory, "b"), manual=True)\n    ctx.checkpoint("asked"'
-    put(house, STEPS.format(body=body))
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
-    file = house.workflows / "build.workflow.py"
+    put(harness, STEPS.format(body=body))
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    harness.store.write(lambda tx: workflow_steps.resolve(tx, run(harness, run_id), happened=True, result="yes"))
+    file = harness.workflows / "build.workflow.py"
     for break_file in (file.unlink, file.unlink, lambda: file.write_text("def broken(")):
         break_file()
-        house.host.engine.run(run_id)
-        assert (run(house, run_id).state, steps(house, run_id)[-1]) == ("interrupted", ("asked", "done"))
-        put(house, STEPS.format(body=body))
-        run_id = request_another_run(house)
-    house.host.engine.run(run_id)
-    assert (run(house, run_id).state, run(house, run_id).attempt) == ("succeeded", 4)
-    assert seen(house) == ["a", "b", "c"]
-    with pytest.raises(Problem, match="attempt 4 has continued its steps"):
-        house.store.write(lambda tx: fork(tx, run(house, str(run(house, run_id).forked_from)), run_id))
+        harness.host.engine.run(run_id)
+        assert (run(harness, run_id).state, steps(harness, run_id)[-1]) == ("interrupted", ("asked", "done"))
+        put(harness, STEPS.format(body=body))
+        run_id = request_another_run(harness)
+    harness.host.engine.run(run_id)
+    assert (run(harness, run_id).state, run(harness, run_id).attempt) == ("succeeded", 4)
+    assert seen(harness) == ["a", "b", "c"]
+    with pytest.raises(Problem, match="attempt 4 has continued from its steps"):
+        harness.store.write(lambda tx: fork(tx, run(harness, str(run(harness, run_id).forked_from)), run_id))
 
 
-def request_another_run(house: HostHarness, *, key: str = "k", **more: Any) -> str:
-    owner = house.get(Ref("site", "s", "default"))
-    request = RunRequest(key, "build", {"directory": str(house.directory), **more})
-    return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
+def request_another_run(harness: HostHarness, *, key: str = "k", **more: Any) -> str:
+    owner = harness.get(Ref("site", "s", "default"))
+    request = RunRequest(key, "build", {"directory": str(harness.directory), **more})
+    return harness.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
 @pytest.mark.req("T49", "T50")
-def test_threads_that_outlive_their_run_cannot_record_steps_in_another(house: HostHarness) -> None:
+def test_threads_that_outlive_their_run_cannot_record_steps_in_another(harness: HostHarness) -> None:
     """Their process is not reused for another run either."""
     put(
-        house,
+        harness,
         """
 @workflow("build")
-def build(ctx, given):
+def build(ctx, params):
     def late():
-        while not Path(given["directory"], "go").exists():
+        while not Path(params["directory"], "go").exists():
             time.sleep(0.01)
-        ctx.step("late", lambda: note(given["directory"], "late"))
-    if given.get("last"):
-        Path(given["directory"], "go").touch()
-        return [os.getpid(), ctx.step("mine", lambda: note(given["directory"], "mine"))]
+        ctx.step("late", lambda: note(params["directory"], "late"))
+    if params.get("last"):
+        Path(params["directory"], "go").touch()
+        return [os.getpid(), ctx.step("mine", lambda: note(params["directory"], "mine"))]
     for _ in range(3):
         threading.Thread(target=late).start()
     return os.getpid()
 """,
     )
-    first = request_run(house)
-    house.host.engine.run(first)
-    second = request_another_run(house, key="other", last=True)
-    house.host.engine.run(second)
-    record = run(house, second)
+    first = request_run(harness)
+    harness.host.engine.run(first)
+    second = request_another_run(harness, key="other", last=True)
+    harness.host.engine.run(second)
+    record = run(harness, second)
     assert record.state == "succeeded"
     assert record.result == [record.result[0], "MINE"]
-    assert record.result[0] != run(house, first).result
-    assert has_exited(run(house, first).result)
-    assert (steps(house, second), seen(house)) == ([("mine", "done")], ["mine"])
+    assert record.result[0] != run(harness, first).result
+    assert has_exited(run(harness, first).result)
+    assert (steps(harness, second), seen(harness)) == ([("mine", "done")], ["mine"])
 
 
 @pytest.mark.req("T42", "T45")
-def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(house: HostHarness) -> None:
-    put(house, STEPS.format(body='note(directory, "b")'))
-    run_id = request_run(house)
-    house.host.engine._due.clear()
-    house.host.engine.start()
-    until(lambda: run(house, run_id).state == "succeeded")
-    house.host.engine.stop(timeout=120)
-    assert seen(house) == ["a", "b", "c"]
+def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(harness: HostHarness) -> None:
+    put(harness, STEPS.format(body='note(directory, "b")'))
+    run_id = request_run(harness)
+    harness.host.engine._due.clear()
+    harness.host.engine.start()
+    until(lambda: run(harness, run_id).state == "succeeded")
+    harness.host.engine.stop(timeout=120)
+    assert seen(harness) == ["a", "b", "c"]
 
 
 @pytest.mark.req("T46")
-def test_cancelling_a_running_workflow_kills_its_process(house: HostHarness) -> None:
-    put(house, SLOW)
-    run_id = request_run(house)
-    thread, pid = run_until_second_step(house, run_id)
-    house.store.write(lambda tx: workflow_runs.cancel(tx, run(house, run_id), "enough"))
+def test_cancelling_a_running_workflow_kills_its_process(harness: HostHarness) -> None:
+    put(harness, SLOW)
+    run_id = request_run(harness)
+    thread, pid = run_until_second_step(harness, run_id)
+    harness.store.write(lambda tx: workflow_runs.cancel(tx, run(harness, run_id), "enough"))
     thread.join()
-    assert (run(house, run_id).state, run(house, run_id).error) == ("failed", "cancelled: enough")
+    assert (run(harness, run_id).state, run(harness, run_id).error) == ("failed", "cancelled: enough")
     assert has_exited(pid)
-    house.host.engine.run(run_id)
-    assert seen(house) == ["a"]
+    harness.host.engine.run(run_id)
+    assert seen(harness) == ["a"]
 
 
 STUBBORN = """
 @workflow("build")
-def build(ctx, given):
-    directory = Path(given["directory"])
+def build(ctx, params):
+    directory = Path(params["directory"])
     ctx.step("a", lambda: note(directory, "a"))
     def hang():
         (directory / "pid").write_text(str(os.getpid()))
@@ -340,26 +343,26 @@ def build(ctx, given):
 
 @pytest.mark.req("T46", "T49")
 @pytest.mark.parametrize("body", ["sum(range(10**12))", "os.kill(os.getpid(), signal.SIGSTOP)"], ids=["C", "stopped"])
-def test_cancelling_a_run_kills_an_unresponsive_process(house: HostHarness, body: str) -> None:
-    put(house, STUBBORN.format(body=body))
-    run_id = request_run(house)
-    thread, pid = run_until_second_step(house, run_id)
-    house.store.write(lambda tx: workflow_runs.cancel(tx, run(house, run_id), "enough"))
+def test_cancelling_a_run_kills_an_unresponsive_process(harness: HostHarness, body: str) -> None:
+    put(harness, STUBBORN.format(body=body))
+    run_id = request_run(harness)
+    thread, pid = run_until_second_step(harness, run_id)
+    harness.store.write(lambda tx: workflow_runs.cancel(tx, run(harness, run_id), "enough"))
     thread.join()
     assert has_exited(pid)
 
 
 @pytest.mark.req("T45")
-def test_stopping_the_server_mid_step_does_not_fail_the_run(house: HostHarness) -> None:
-    put(house, SLOW)
-    run_id = request_run(house)
-    thread, _pid = run_until_second_step(house, run_id)
-    house.host.engine.stop()
+def test_stopping_the_server_mid_step_does_not_fail_the_run(harness: HostHarness) -> None:
+    put(harness, SLOW)
+    run_id = request_run(harness)
+    thread, _pid = run_until_second_step(harness, run_id)
+    harness.host.engine.stop()
     thread.join()
-    assert (run(house, run_id).state, run(house, run_id).engine) == ("running", house.host.engine._engine.name)
-    house.store.close()
-    (house.directory / "go").touch()
-    with a_host_harness(house.directory, engine=house.host.engine._engine.name) as restarted:
+    assert (run(harness, run_id).state, run(harness, run_id).engine) == ("running", harness.host.engine._engine.name)
+    harness.store.close()
+    (harness.directory / "go").touch()
+    with a_host_harness(harness.directory, engine=harness.host.engine._engine.name) as restarted:
         restarted.host.engine.run(run_id)
         record = run(restarted, run_id)
         assert (record.state, record.waits_for, record.epoch) == ("waiting", "approval", 2)
@@ -368,68 +371,68 @@ def test_stopping_the_server_mid_step_does_not_fail_the_run(house: HostHarness) 
 
 @pytest.mark.req("T45")
 def test_stopping_the_server_while_a_workflow_is_loading_does_not_end_the_attempt(tmp_path: Path) -> None:
-    with a_host_harness(tmp_path) as house:
-        house.put("site")
+    with a_host_harness(tmp_path) as harness:
+        harness.put("site")
         begun = tmp_path / "begun"
-        put(house, f"Path({str(begun)!r}).touch(); time.sleep(3600)\n")
-        run_id = request_run(house)
-        thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
+        put(harness, f"Path({str(begun)!r}).touch(); time.sleep(3600)\n")
+        run_id = request_run(harness)
+        thread = threading.Thread(target=harness.host.engine.run, args=(run_id,))
         thread.start()
         until(begun.exists)
-        house.host.engine.stop()
-        house.host.reconciler.stop()
+        harness.host.engine.stop()
+        harness.host.reconciler.stop()
         thread.join()
-        assert (run(house, run_id).state, run(house, run_id).attempt) == ("running", 1)
+        assert (run(harness, run_id).state, run(harness, run_id).attempt) == ("running", 1)
 
 
 @pytest.mark.req("T45")
 def test_a_step_result_is_recorded_once_a_full_store_has_space_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with a_host_harness(tmp_path) as house:
-        house.put("site")
-        put(house, SLOW.replace('return note(directory, "b")', 'return note(directory, "b") * 50_000'))
-        run_id = request_run(house)
-        thread, _pid = run_until_second_step(house, run_id)
-        limit(house.store, 0)
-        (house.directory / "go").touch()
-        until(lambda: "the store refuses writes" in capsys.readouterr().out)
-        limit(house.store, None)
+    with a_host_harness(tmp_path) as harness:
+        harness.put("site")
+        put(harness, SLOW.replace('return note(directory, "b")', 'return note(directory, "b") * 50_000'))
+        run_id = request_run(harness)
+        thread, _pid = run_until_second_step(harness, run_id)
+        limit(harness.store, 0)
+        (harness.directory / "go").touch()
+        until(lambda: "store write failed; retrying" in capsys.readouterr().out)
+        limit(harness.store, None)
         thread.join()
-        assert (run(house, run_id).state, run(house, run_id).epoch) == ("waiting", 1)
-        assert seen(house) == ["a", "b"]
+        assert (run(harness, run_id).state, run(harness, run_id).epoch) == ("waiting", 1)
+        assert seen(harness) == ["a", "b"]
 
 
 @pytest.mark.req("T45")
 def test_a_run_whose_process_fails_to_start_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with a_host_harness(tmp_path) as house:
-        house.put("site")
-        put(house, STEPS.format(body='note(directory, "b")'))
-        run_id = request_run(house)
-        house.host.engine._due.clear()
+    with a_host_harness(tmp_path) as harness:
+        harness.put("site")
+        put(harness, STEPS.format(body='note(directory, "b")'))
+        run_id = request_run(harness)
+        harness.host.engine._due.clear()
         monkeypatch.setattr("sys.executable", str(tmp_path / "gone"))
         with pytest.raises(FileNotFoundError):
-            house.host.engine.run(run_id)
+            harness.host.engine.run(run_id)
         monkeypatch.undo()
-        assert list(house.host.engine._due) == [run_id]
-        house.host.engine.run(run_id)
-        assert run(house, run_id).state == "succeeded"
+        assert list(harness.host.engine._due) == [run_id]
+        harness.host.engine.run(run_id)
+        assert run(harness, run_id).state == "succeeded"
 
 
 @pytest.mark.req("T43", "T45")
-def test_a_fork_skips_completed_steps_and_retries_the_failed_one(house: HostHarness) -> None:
+def test_a_fork_skips_completed_steps_and_retries_the_failed_one(harness: HostHarness) -> None:
     body = 'note(directory, "b") if Path(directory, "mended").exists() else 1 / 0'
-    put(house, STEPS.format(body=body))
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    assert run(house, run_id).state == "failed"
-    (house.directory / "mended").touch()
-    forked = house.store.write(lambda tx: fork(tx, run(house, run_id), run_id))
-    house.host.engine.run(forked.run_id)
-    record = run(house, forked.run_id)
+    put(harness, STEPS.format(body=body))
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    assert run(harness, run_id).state == "failed"
+    (harness.directory / "mended").touch()
+    forked = harness.store.write(lambda tx: fork(tx, run(harness, run_id), run_id))
+    harness.host.engine.run(forked.run_id)
+    record = run(harness, forked.run_id)
     assert (record.state, record.result, record.attempt) == ("succeeded", {"made": ["A", "B", "C"]}, 2)
-    assert (record.forked_from, record.engine) == (run_id, run(house, run_id).engine)
-    assert seen(house) == ["a", "b", "c"]
+    assert (record.forked_from, record.engine) == (run_id, run(harness, run_id).engine)
+    assert seen(harness) == ["a", "b", "c"]
 
 
 @pytest.mark.req("T42", "T45")
@@ -437,37 +440,37 @@ def test_a_run_resumes_on_the_engine_that_started_it(tmp_path: Path) -> None:
     """This holds even if the setting has changed, because that engine stores the run's steps."""
     body = """
 @workflow("build")
-def build(ctx, given):
-    a = ctx.step("a", lambda: note(given["directory"], "a"))
+def build(ctx, params):
+    a = ctx.step("a", lambda: note(params["directory"], "a"))
     return a + ctx.checkpoint("asked")
 """
     for number, (first, then) in enumerate([("store", "dbos"), ("dbos", "store")]):
         directory = tmp_path / str(number)
-        with a_host_harness(directory, engine=first) as house:
-            house.put("site")
-            put(house, body)
-            run_id = request_run(house)
-            house.host.engine.run(run_id)
-            assert run(house, run_id).waits_for == "asked"
-        with a_host_harness(directory, engine=then) as house:
-            house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="!"))  # noqa: B023
-            house.host.engine.run(run_id)
-            assert run(house, run_id).state == "pending"
-            house.host.engines[first].run(run_id)
-            assert (run(house, run_id).result, run(house, run_id).engine) == ("A!", first)
-            assert seen(house) == ["a"]
+        with a_host_harness(directory, engine=first) as harness:
+            harness.put("site")
+            put(harness, body)
+            run_id = request_run(harness)
+            harness.host.engine.run(run_id)
+            assert run(harness, run_id).waits_for == "asked"
+        with a_host_harness(directory, engine=then) as harness:
+            harness.store.write(lambda tx: workflow_steps.resolve(tx, run(harness, run_id), happened=True, result="!"))  # noqa: B023
+            harness.host.engine.run(run_id)
+            assert run(harness, run_id).state == "pending"
+            harness.host.engines[first].run(run_id)
+            assert (run(harness, run_id).result, run(harness, run_id).engine) == ("A!", first)
+            assert seen(harness) == ["a"]
 
 
 @pytest.mark.req("T45")
-def test_no_run_starts_while_the_server_is_paused(house: HostHarness) -> None:
+def test_no_run_starts_while_the_server_is_paused(harness: HostHarness) -> None:
     """A restore pauses the server like this, so that an operator can check the state first."""
-    put(house, STEPS.format(body='note(directory, "b")'))
-    house.store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
-    run_id = request_run(house)
-    house.host.engine.run(run_id)
-    assert (run(house, run_id).state, seen(house)) == ("pending", [])
-    house.host.engine._due.clear()
-    house.host.engine.start()
-    house.store.write(pauses.resume_effects)
-    until(lambda: run(house, run_id).state == "succeeded")
-    assert seen(house) == ["a", "b", "c"]
+    put(harness, STEPS.format(body='note(directory, "b")'))
+    harness.store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
+    run_id = request_run(harness)
+    harness.host.engine.run(run_id)
+    assert (run(harness, run_id).state, seen(harness)) == ("pending", [])
+    harness.host.engine._due.clear()
+    harness.host.engine.start()
+    harness.store.write(pauses.resume_effects)
+    until(lambda: run(harness, run_id).state == "succeeded")
+    assert seen(harness) == ["a", "b", "c"]

@@ -26,8 +26,8 @@ class ReportSpec(Spec):
 
 @resource_manager("report", spec=ReportSpec)
 async def reconcile(ctx: Context, resource: Resource):
-    asked = {"directory": resource.spec.directory}
-    run = await ctx.workflows.ensure(key="build:1", workflow="build", input=asked)
+    params = {"directory": resource.spec.directory}
+    run = await ctx.workflows.ensure(key="build:1", workflow="build", input=params)
     if run.succeeded:
         return ctx.settled(conditions=[condition_true("Ready", "Built", str(run.result))])
     return ctx.settled(conditions=[condition_false("Ready", run.state.title(), run.error)])
@@ -91,8 +91,8 @@ def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(flee
 
 HELD = """
 @workflow("build")
-def build(ctx, given):
-    directory = Path(given["directory"])
+def build(ctx, params):
+    directory = Path(params["directory"])
     def hold(name):
         if not (directory / name).exists():
             (directory / "new").write_text(str(os.getppid()))

@@ -69,7 +69,7 @@ def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:
     )
     assert passing.returncode == 0, passing.stdout
     path = definition(fleet)
-    path.write_text(path.read_text().replace("observe=as_asked", "observe=lambda: None"))
+    path.write_text(path.read_text().replace("observe=observe_file", "observe=lambda: None"))
     failing = subprocess.run(
         command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
     )
@@ -95,9 +95,12 @@ def test_a_kind_runs_in_the_dev_terminal_and_then_returns_to_the_server(fleet: F
     assert bench.stderr is not None
     try:
         opening = bench.stderr.readline()
-        assert opening == f'reconciling note of project "default" with {path}; Ctrl-C returns it to the server\n'
+        assert (
+            opening
+            == f'reconciling note in project "default" with {path}; press Ctrl-C to hand it back to the server\n'
+        )
         second = fleet.rmctl("server", "--dev", "note")
-        assert (second.code, f"is already run by pid {bench.pid}" in second.err) == (3, True)
+        assert (second.code, f"already has a development session (pid {bench.pid})" in second.err) == (3, True)
         assert fleet.rmctl("apply", "-f", "note.yaml", "--wait", "--timeout", "300s").code == 0
         assert bench.stdout.readline() == f"seen by {bench.pid} False\n"
         assert bench.stdout.readline() == "note/one generation 1: requeued after 0 s\n"
@@ -114,16 +117,21 @@ def test_a_kind_runs_in_the_dev_terminal_and_then_returns_to_the_server(fleet: F
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("args", "message"),
     [
-        (("server", "--dev", "nothing"), "--dev nothing: no file"),
+        (
+            ("server", "--dev", "nothing"),
+            "--dev nothing: {directory}/.rm/resource-managers/nothing.resource_manager.py not found",
+        ),
         (("init", "resource-manager", "pool"), "the name is reserved"),
         (("init", "resource-manager", "events"), "the name is reserved"),
         (("init", "resource-manager", "No"), "must match [a-z][a-z0-9-]{0,62}"),
     ],
 )
-def test_an_unknown_reserved_or_invalid_kind_name_is_rejected(fleet: Fleet, words: tuple[str, ...], told: str) -> None:
-    rejected = fleet.rmctl(*words)
+def test_an_unknown_reserved_or_invalid_kind_name_is_rejected(
+    fleet: Fleet, args: tuple[str, ...], message: str
+) -> None:
+    rejected = fleet.rmctl(*args)
     assert rejected.code == 2
-    assert told in rejected.err
+    assert message.replace("{directory}", str(fleet.directory)) in rejected.err
     assert list(fleet.directory.iterdir()) == []
