@@ -164,7 +164,7 @@ async def test_a_failure_is_not_a_notice_and_is_logged_once(
 
 async def test_a_trickling_response_times_out(server: MetadataServer):
     server.faults[TOKEN] = "trickle"
-    watcher = Watched(server, answer_seconds=0.1)
+    watcher = Watched(server, timeout_seconds=0.1)
     assert await watcher.check() == [f"{TOKEN} timed out"]
 
 

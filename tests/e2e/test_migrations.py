@@ -165,7 +165,7 @@ def test_server_stop_can_abort_migrations_that_have_not_stopped_their_source(fle
     until(lambda: get(fleet, "migration/3f9c1e2a")["status"].get("phase") == "startingTarget")
     stopped = fleet.rmctl("server", "stop", "--abort-migrations")
     assert stopped.code == 0, stopped.err
-    assert "1 move aborted, 0 will continue when the server restarts" in stopped.err
+    assert "1 migration aborted, 0 will continue when the server restarts" in stopped.err
     fleet.server()
     assert outcome(fleet)["reason"] == "the server is stopping"
     assert get(fleet, "job/beats/primary/main")["status"]["pid"] == before["pid"]
@@ -179,7 +179,7 @@ def test_a_migration_that_is_stopping_its_source_resumes_after_a_server_restart(
     migrate(fleet)
     until(lambda: get(fleet, "migration/3f9c1e2a")["status"].get("phase") == "stoppingSource")
     stopped = fleet.rmctl("server", "stop", "--abort-migrations")
-    assert "0 moves aborted, 1 will continue when the server restarts" in stopped.err
+    assert "0 migrations aborted, 1 will continue when the server restarts" in stopped.err
     assert fleet.rmctl("migrate", "beats/main").code == 4
     held.unlink()
     fleet.server()
