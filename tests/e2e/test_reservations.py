@@ -126,7 +126,7 @@ def test_a_job_runs_in_its_reservation_and_leaves_when_it_expires(fleet: Fleet) 
     booked = fleet.rmctl("reserve", "night", "--gpus", "3", "--for", "24s", "--holder", "train")
     assert booked.code == 0, booked.out + booked.err
     planned = fleet.rmctl("plan", "-f", "-", stdin=training("train", 2))
-    assert "in reservation night" in planned.out, planned.out + planned.err
+    assert "in its reservation night" in planned.out, planned.out + planned.err
     result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=training("train", 2))
     assert result.code == 0, result.err
     assert fleet.rmctl("logs", "train/fit").out == "GPU-0,GPU-1\n"
