@@ -72,7 +72,7 @@ def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
     define("note")
     with serving(
         explain=lambda tx, job: explain(tx, job, fleet, 0.0),
-        foresee_drain=lambda tx, names, spec: preview_drain(tx, names, spec, fleet),
+        preview_drain=lambda tx, names, spec: preview_drain(tx, names, spec, fleet),
         shape=lambda ref: KindSchema(ref.kind, "", {"spec": {"properties": {"text": {"column": "Text"}}}}),
     ) as served:
         write = served.store.write
