@@ -133,7 +133,7 @@ def test_a_stacked_table_is_still_a_table_for_a_screen_reader(scene, page):
     page.show(*PHONE, dark=False)
     page.visit(f"{scene.home}/jobs?q=channel-0999")
     assert (page.names_of("table"), len(page.names_of("row"))) == (["jobs, 1 to 10 of 10"], 11)
-    assert page.names_of("columnheader") == ["Job", "State", "For", "Node", "Restarts", "Why", "Log"]
+    assert page.names_of("columnheader") == ["Job", "State", "Duration", "Node", "Restarts", "Details", "Log"]
     assert page.names_of("rowheader") == [f"channel-0999{n}/primary/encode" for n in range(10)]
     assert page.names_of("searchbox") == ["Search jobs"]
 
@@ -145,7 +145,7 @@ def test_a_refresh_keeps_the_focus_while_a_section_appears_above_it(scene, page)
     put_log(scene, job, 3)
     assert scene.served.patch(f"jobs/{job}", {"spec": {"active": False}}).is_success
     page.until_text("#spec pre", '"active": false')
-    assert "Last output\nline 0" in page.text("main")
+    assert "Recent output\nline 0" in page.text("main")
     assert page.evaluate("document.activeElement.matches('#spec[open] summary')")
 
 
