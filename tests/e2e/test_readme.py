@@ -20,7 +20,7 @@ POLL_SECONDS = 1
 VARYING = (
     (r"(?<=  )(\d+(\.\d+)?(ms|s|m|h))+(?=  |$)", "AGE"),
     (r"\b\d\d:\d\d:\d\dZ", "TIME"),
-    (r"(?<=noCapacityInAnyPool) \(×\d+\)$", ""),  # a pending job retries on a timer
+    (r"(?<=no node in its pool fits) \(×\d+\)$", ""),  # a pending job retries on a timer
     (r"\brun [0-9a-f-]{36}", "run ID"),
     (r"\S+(?= created generation)", "USER"),
     (r"(?<=\S)  +", "  "),  # column widths vary with the ages

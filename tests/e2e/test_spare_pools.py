@@ -121,8 +121,8 @@ def test_a_consumed_spare_is_replaced_and_deleting_the_spare_pool_terminates_onl
     third = until(lambda: len(launches(site)) == 3 and launches(site))[2]
     status = spares(fleet)
     assert (status["effective"], status["prospective"], status["consumedLastHour"]) == (2, 1, 1)
-    assert a_condition(status, "Underflow") == ("True", "has 1 of 2 spares, 1 provisioning, 0 warm")
-    assert "has 1 of 2 spares, 1 provisioning" in fleet.rmctl("get", "spare-pools").out
+    assert a_condition(status, "Underflow") == ("True", "1 of 2 spares, 1 provisioning, 0 warm")
+    assert "1 of 2 spares, 1 provisioning" in fleet.rmctl("get", "spare-pools").out
     boot(fleet, third)
     assert fleet.rmctl("wait", "spare-pool/cloud", "--timeout", "60s").code == 0
 

@@ -60,7 +60,7 @@ def test_a_stuck_deletion_is_explained_and_can_be_forced_with_a_reason(silenced:
     assert row.split()[1:3] == ["False", "Deleting"]
     assert "is being deleted: 1 job left to stop; for " in row
     assert row.rstrip().endswith("blocked by rmctl/jobs")
-    assert "is being deleted: is stopping on mybox" in silenced.rmctl("get", JOB).out
+    assert "is being deleted: stopping on mybox" in silenced.rmctl("get", JOB).out
     described = silenced.rmctl("describe", "bundle/stuck").out
     assert described.splitlines()[0] == silenced.rmctl("why", "bundle/stuck").out.splitlines()[0]
     assert described.startswith("bundle/stuck is being deleted (since ")

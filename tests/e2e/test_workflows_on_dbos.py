@@ -191,7 +191,7 @@ def test_a_worker_stopped_mid_run_records_no_failure(harness: HostHarness) -> No
     end_worker(harness)
     thread.join()
     assert statuses(harness) == {run_id: "CANCELLED"}
-    assert worker(harness).process.exit_description().startswith("the runner exited with 0")
+    assert worker(harness).process.exit_description().startswith("the runner exited with code 0")
     (harness.directory / "go").touch()
     harness.host.engine.run(run_id)
     assert (run(harness, run_id).state, run(harness, run_id).epoch, seen(harness)) == ("succeeded", 2, ["a", "b"])
