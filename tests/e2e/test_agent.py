@@ -119,7 +119,7 @@ async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_
     shutil.rmtree(agent.data)
     await world.agent(data=str(world.directory / directory), token=world.join_token("node-a"), wait=False)
     ended = await world.state(job, "exited")
-    assert (ended.reason, alive(before.pid), alive(stray)) == ("lost with its agent's memory", False, False)
+    assert (ended.reason, alive(before.pid), alive(stray)) == ("lost with the agent's state", False, False)
     assert alive(neighbour.pid)
 
 
@@ -129,7 +129,7 @@ async def test_an_agent_reports_a_removed_data_directory_and_rejects_starts_but_
     await world.send(job)
     running = await world.state(job, "ready")
     shutil.rmtree(agent.data)
-    await world.until(lambda tx: "is gone" in nodes.facts(tx, "node-a").inventory.problem)
+    await world.until(lambda tx: "is missing" in nodes.facts(tx, "node-a").inventory.problem)
     await anyio.to_thread.run_sync(until, lambda: world.connections.connected("node-a"))  # the Hello is stored first
     response = await world.send(world.job(command=["sleep", "1000"]))
     assert isinstance(response, Rejected)
@@ -181,7 +181,7 @@ async def test_a_program_that_daemonizes_is_stopped_with_a_reason(world: World):
     job = world.job(command=["sh", "-c", "setsid sh -c 'touch up; exec sleep 1000' & until [ -e up ]; do :; done"])
     await world.send(job)
     ended = await world.state(job, "exited")
-    assert (ended.code, ended.reason) == (0, "it left 1 process in the background, which rmctl stopped")
+    assert (ended.code, ended.reason) == (0, "it left 1 process running in the background, which rmctl stopped")
 
 
 async def test_a_job_that_ignores_sigterm_is_killed_after_the_grace_period(world: World):
@@ -269,11 +269,11 @@ async def test_a_start_that_exceeds_the_nodes_capacity_is_rejected(world: World)
         await world.send(world.job(requirements={"requiredCapacity": 3}, command=["sleep", "100"])), Applied
     )
     response = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
-    assert response == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
+    assert response == Rejected("1 of 1.5 vCPU free", "JOB_REJECTED_NO_CAPACITY")
 
 
 @pytest.mark.parametrize(
-    ("fields", "answer"),
+    ("fields", "expected"),
     [
         (
             {"command": ["no-such-program"]},
@@ -290,13 +290,13 @@ async def test_a_start_that_exceeds_the_nodes_capacity_is_rejected(world: World)
         ),
         (
             {"command": ["true"], "runAs": "root"},
-            Rejected("runAs: this node runs jobs as its own user only", "JOB_REJECTED_INVALID_SPEC"),
+            Rejected("runAs: this node can only run jobs as the agent's user", "JOB_REJECTED_INVALID_SPEC"),
         ),
     ],
 )
-async def test_an_unrunnable_job_is_rejected_and_leaves_no_files(world: World, fields: Any, answer: Rejected):
+async def test_an_unrunnable_job_is_rejected_and_leaves_no_files(world: World, fields: Any, expected: Rejected):
     agent = await world.agent()
-    assert await world.send(world.job(**fields)) == answer
+    assert await world.send(world.job(**fields)) == expected
     assert list((agent.data / "instances").iterdir()) == []
 
 
@@ -382,8 +382,8 @@ async def test_a_second_agent_cannot_use_the_same_data_directory(world: World):
     first = await world.agent()
     second = await world.agent(wait=False)
     assert await second.ended() == 5
-    owner = f"another agent (pid {first.process.pid}) owns {first.data}"
-    assert second.log_text.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another directory"
+    owner = f"another agent (pid {first.process.pid}) is using {first.data}"
+    assert second.log_text.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another data directory"
 
 
 async def test_a_replaced_instance_is_stopped_when_its_node_reconnects(world: World):

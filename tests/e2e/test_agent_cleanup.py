@@ -59,7 +59,7 @@ async def test_an_agent_rejects_an_older_epoch_until_its_epoch_file_is_deleted(w
 
     world.facts.epoch = original
     agent = await world.agent(wait=False)
-    await eventually(lambda: "(epoch 0) was replaced by a restore (epoch 7)" in agent.log_text)
+    await eventually(lambda: "(epoch 0) was superseded by a restore (epoch 7)" in agent.log_text)
     assert (world.connections.connected("node-a"), alive(running.pid)) == (False, True)
 
     (agent.data / "epoch").unlink()

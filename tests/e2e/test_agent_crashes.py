@@ -24,12 +24,12 @@ AFTER_THE_SHIM = """
 import os
 from rmctl.agent.jobs import launch
 spawn = launch._spawn
-launch._spawn = lambda *given: (spawn(*given), os.kill(os.getpid(), 9))
+launch._spawn = lambda *args: (spawn(*args), os.kill(os.getpid(), 9))
 """
 AFTER_THE_START_REQUEST = """
 import os
 from rmctl.agent.jobs import launch
-launch._read_answer = lambda *_: os.kill(os.getpid(), 9)
+launch._parse_response = lambda *_: os.kill(os.getpid(), 9)
 """
 BEFORE_THE_RESULT = """
 import os
@@ -112,8 +112,8 @@ async def test_an_agent_finishes_an_in_flight_start_on_sigterm(tmp_path: Path):
     startup_code = """
 import os
 from rmctl.agent.jobs import launch
-heard = launch._read_answer
-launch._read_answer = lambda *given: (os.kill(os.getpid(), 15), heard(*given))[1]
+parse = launch._parse_response
+launch._parse_response = lambda *args: (os.kill(os.getpid(), 15), parse(*args))[1]
 """
     async with a_world(tmp_path) as world:
         first = await world.agent(first=startup_code)

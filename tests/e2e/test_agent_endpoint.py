@@ -122,32 +122,32 @@ async def test_another_nodes_token_is_rejected(world: World):
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize(
-    ("messages", "words"),
+    ("messages", "error"),
     [
         ([], "the first message must be a hello"),
-        ([b""], "message: of a type that this server does not know"),
-        ([b"\xff" * 100], "not a message of rmctl.agent.v1"),
-        ([b"\x0a\x04\x0a\x02\xff\xfe"], "not a message of rmctl.agent.v1"),
+        ([b""], "message: unknown message type"),
+        ([b"\xff" * 100], "not a valid rmctl.agent.v1 message"),
+        ([b"\x0a\x04\x0a\x02\xff\xfe"], "not a valid rmctl.agent.v1 message"),
         ([wire.Up(heartbeat=wire.Heartbeat(seq=1)).SerializeToString()], "the first message must be a hello"),
         (
             [a_hello("Node A").SerializeToString()],
-            "hello.node: expected lower-case letters, digits and hyphens, with a letter or digit at both ends",
+            "hello.node: expected lower-case letters, digits and hyphens, starting and ending with a letter or digit",
         ),
         ([a_hello().SerializeToString(), a_hello().SerializeToString()], "hello: sent twice on one stream"),
-        ([a_hello().SerializeToString(), b"\xff"], "not a message of rmctl.agent.v1"),
+        ([a_hello().SerializeToString(), b"\xff"], "not a valid rmctl.agent.v1 message"),
         (
             [a_hello().SerializeToString(), wire.Up(report=wire.Report(seq=1)).SerializeToString()],
-            "report.instance.state: 0 is not a state",
+            "report.instance.state: unknown value 0",
         ),
         (
             [a_hello().SerializeToString(), wire.Up(result=wire.Result(outcome=9)).SerializeToString()],  # type: ignore[arg-type]
-            "result.outcome: 9 is not an outcome",
+            "result.outcome: unknown value 9",
         ),
     ],
 )
-async def test_a_malformed_message_closes_only_its_own_stream(world: World, messages: list[bytes], words: str):
+async def test_a_malformed_message_closes_only_its_own_stream(world: World, messages: list[bytes], error: str):
     async with a_channel(world) as channel:
-        assert await status(channel, *messages) == (grpc.StatusCode.INVALID_ARGUMENT, words)
+        assert await status(channel, *messages) == (grpc.StatusCode.INVALID_ARGUMENT, error)
         assert await still_responds(channel)
 
 
@@ -169,7 +169,7 @@ async def test_a_reconnect_closes_the_previous_stream(world: World):
         second = AgentsStub(channel).Session()
         await second.write(a_hello())
         assert (await second.read()).HasField("welcome")
-        with pytest.raises(aio.AioRpcError, match="the node has connected again"):
+        with pytest.raises(aio.AioRpcError, match="the node has reconnected"):
             await first.read()
         await second.write(wire.Up(heartbeat=wire.Heartbeat(seq=7)))
         assert (await second.read()).ack.heartbeat == 7
@@ -197,7 +197,7 @@ async def test_a_command_returns_its_result_or_unknown_if_the_stream_closes(worl
             tasks.start_soon(send_stop, "e2")
             await call.read()
             call.cancel()
-    assert responses == [Applied("e1"), Unknown("the stream ended before the answer came")]
+    assert responses == [Applied("e1"), Unknown("the stream closed before a response arrived")]
 
 
 async def test_only_the_owner_can_access_the_socket(world: World):
@@ -217,21 +217,21 @@ async def test_a_listener_on_loopback_is_served_too(world: World):
 
 
 @pytest.mark.parametrize(
-    ("address", "words"),
+    ("address", "error"),
     [
-        ("unix:/" + "x" * 119, "socket path is 120 bytes, limit 107"),
-        ("127.0.0.1:99999", "is not HOST:PORT with a port of 1 to 65535"),
-        ("", "is not HOST:PORT with a port of 1 to 65535"),
+        ("unix:/" + "x" * 119, "socket path is 120 bytes; the limit is 107"),
+        ("127.0.0.1:99999", "is not a valid address: expected HOST:PORT, with a port from 1 to 65535"),
+        ("", "is not a valid address: expected HOST:PORT, with a port from 1 to 65535"),
     ],
 )
-async def test_an_invalid_address_is_rejected(address: str, words: str):
-    with pytest.raises(InvalidListenAddress, match=words):
+async def test_an_invalid_address_is_rejected(address: str, error: str):
+    with pytest.raises(InvalidListenAddress, match=error):
         target(address)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:7071", "example.org:7071", "tls://127.0.0.1:7071"])
 async def test_non_loopback_and_tls_listeners_require_a_certificate(world: World, address: str):
-    with pytest.raises(InvalidListenAddress, match="need TLS"):
+    with pytest.raises(InvalidListenAddress, match="require TLS"):
         await build(world.store, Connections()).start([address])
 
 

@@ -93,7 +93,7 @@ def _if_ready(instance: Instance, *, ready: bool) -> Instance | None:
 
 
 async def test_a_job_that_never_becomes_ready_is_stopped_with_a_reason_after_the_grace_period(world: World):
-    await world.agent(first="from rmctl.agent.jobs import instance; instance.SLOW_SECONDS = 0.0")
+    await world.agent(first="from rmctl.agent.jobs import instance; instance.SLOW_START_SECONDS = 0.0")
     probe = {"exec": ["false"], "periodSeconds": 0.1, "graceSeconds": 0.5}
     job = world.job(command=["sleep", "1000"], readiness=probe)
     await world.send(job)

@@ -46,7 +46,7 @@ def test_a_locked_instance_is_not_started_again(tmp_path: Path):
     directory, first = start(tmp_path, "sleep", "1000")
     assert isinstance(first, Launched)
     try:
-        assert start(tmp_path, "touch", "again")[1] == NotLaunched("this instance is being started")
+        assert start(tmp_path, "touch", "again")[1] == NotLaunched("this instance is already being started")
     finally:
         directory.request_stop("stopped", "stopped as asked", 0)
         first.shim.terminate()

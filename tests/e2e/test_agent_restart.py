@@ -98,7 +98,7 @@ async def test_jobs_of_an_older_agent_survive_the_upgrade_even_if_their_secrets_
     for job in (plain, hidden):
         adopted = await world.state(job, "ready", "stopping", "exited")
         assert (adopted.state, adopted.ready, alive(adopted.pid)) == ("ready", True, True)
-    warning = b"rmctl: warning: PW not set, since an older agent started this job: restart the job\n"
+    warning = b"rmctl: warning: PW not set because an older agent started this job: restart the job\n"
     assert [(await run(world, job, "true"))["error"] for job in (plain, hidden)] == [b"", warning]
 
 

@@ -58,7 +58,7 @@ def test_a_problem_and_its_resolution_are_reported_by_mail_and_webhook(site: tup
     assert text.startswith("- bundle/site since ")
     assert mail["Date"].datetime is not None
     cause = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.status.conditions[0].message}").out.strip()
-    assert text.endswith(f": no copy runs completely; job/site/primary/main: {cause}\n  rmctl why bundle/site\n")
+    assert text.endswith(f": no replica is fully running; job/site/primary/main: {cause}\n  rmctl why bundle/site\n")
     assert headers["path"] == "/b%C3%BCro%201?key=%2F"
     assert headers["Idempotency-Key"].endswith("send/2")
     assert body["text"] == f"{subject}\n\n{text.rstrip()}"
@@ -72,7 +72,7 @@ def test_a_problem_and_its_resolution_are_reported_by_mail_and_webhook(site: tup
     assert fleet.rmctl("delete", "bundle/site").code == 0
     # Changing the alert bypasses the one-minute interval between messages.
     apply(fleet, "alert", "ops", {"to": receivers[:1], "resolveAfterSeconds": 0})
-    assert inbox.next()["Subject"] == "rmctl: over: bundle/site Available"
+    assert inbox.next()["Subject"] == "rmctl: resolved: bundle/site Available"
 
 
 def test_an_undeliverable_message_reports_the_reason(site: tuple[Fleet, Inbox]) -> None:
@@ -80,7 +80,7 @@ def test_an_undeliverable_message_reports_the_reason(site: tuple[Fleet, Inbox]) 
     apply(fleet, "alert", "lost", {"to": [{"mail": "nobody@example.org"}]})
     assert fleet.rmctl("wait", "alert/lost", "--for=jsonpath={.status.conditions[0].reason}=Undeliverable").code == 0
     why = fleet.rmctl("why", "alert/lost").out
-    assert "cannot deliver to nobody@example.org: the mail server refused the address: 550 no such mailbox" in why
+    assert "cannot deliver to nobody@example.org: the mail server rejected the address: 550 no such mailbox" in why
     assert fleet.rmctl("delete", "alert/lost").code == 0
 
 
@@ -89,7 +89,7 @@ def test_an_undeliverable_message_reports_the_reason(site: tuple[Fleet, Inbox]) 
     [
         ("ftp://127.0.0.1/", "is not an https URL"),
         ("http://127.0.0.1:port/", "is not an https URL"),
-        ("https://0.0.0.0:9/", "may not lead to 0.0.0.0"),
+        ("https://0.0.0.0:9/", "are not allowed to connect to 0.0.0.0"),
     ],
 )
 def test_a_webhook_with_a_disallowed_url_is_not_called(site: tuple[Fleet, Inbox], url: str, reason: str) -> None:
@@ -103,7 +103,7 @@ def test_a_webhook_with_a_disallowed_url_is_not_called(site: tuple[Fleet, Inbox]
 
 @pytest.mark.parametrize(
     ("address", "encrypted", "reason"),
-    [("192.0.2.1", False, "needs an https URL"), ("fe80::1", True, "may not lead to")],
+    [("192.0.2.1", False, "requires an https URL"), ("fe80::1", True, "are not allowed to connect to")],
 )
 def test_remote_addresses_are_validated(address: str, encrypted: bool, reason: str) -> None:
     """Runs without a server, which would connect to these addresses if the check were broken."""

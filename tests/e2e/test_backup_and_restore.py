@@ -65,7 +65,7 @@ def test_a_restored_server_is_paused_until_resumed(site: Site, tmp_path: Path) -
     site.stop()
 
     rejected = site.rmctl("restore", str(file))
-    assert (rejected.code, rejected.err.splitlines()[1]) == (5, "hint: --replace moves it aside")
+    assert (rejected.code, rejected.err.splitlines()[1]) == (5, "hint: use --replace to move it aside")
     restored = site.rmctl("restore", str(file), "--replace")
     assert restored.code == 0, restored.err
     (replaced,) = site.fleet.directory.glob("replaced-*")
@@ -78,7 +78,7 @@ def test_a_restored_server_is_paused_until_resumed(site: Site, tmp_path: Path) -
     assert site.rmctl("get", "bundle/later").code == 3
     assert json.loads(site.rmctl("doctor", "-o", "json").out)["facts"]["held"]["reason"] == "restored from backup.db"
     audits = (site.rmctl("audit", "capacity").out for _ in range(200))
-    audit = next(output for output in audits if "job/later/primary/main runs as" in output)
+    audit = next(output for output in audits if "job/later/primary/main is running as" in output)
     assert f"pid {stray}, but its job does not exist (uid " in audit
     status = json.loads(site.rmctl("server", "status", "-o", "json").out)
     assert status["revision"] > watched
@@ -165,13 +165,13 @@ def text(cut: Callable[[bytes], bytes]) -> Callable[[Path], None]:
 
 
 CORRUPTIONS = {
-    "is not an rmctl database": text(lambda data: b""),
+    "not an rmctl database": text(lambda data: b""),
     "file is not a database": text(lambda data: b"only text, no database at all" * 100),
     "damaged|malformed": text(lambda data: data[: len(data) // 2]),
     "pool/default: stored row does not match its checksum": sql(
         "UPDATE resources SET spec = replace(spec, 'fixed', 'fixee') WHERE kind = 'pool'"
     ),
-    "has schema 9999, this program knows up to ": sql("UPDATE alembic_version SET version_num = '9999'"),
+    "has schema 9999, but this release only supports up to ": sql("UPDATE alembic_version SET version_num = '9999'"),
 }
 
 
@@ -272,7 +272,7 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
         lambda statuses: all(status["phase"] == "running" and status.get("lastExit") for status in statuses),
     )
     assert [(status["lastExit"]["cause"], status["lastExit"]["reason"]) for status in statuses] == [
-        ("stopped", "ended after the backup was taken"),
+        ("stopped", "exited after the backup was taken"),
         ("stopped", "stopped as asked"),
     ]
     assert [status["restarts"][count] for status in statuses for count in ("failed", "lost", "lastHour")] == [0] * 6
@@ -294,7 +294,10 @@ def test_a_server_on_the_replaced_database_reports_it_as_stale(site: Site, tmp_p
     ready = ("get", "node/mybox", "-o", 'jsonpath={.status.conditions[?(@.type=="Ready")].reason}')
     until(lambda: site.rmctl(*ready).out == "StaleDatabase\n")
     doctor = site.rmctl("doctor")
-    assert (doctor.code, "these agents have followed it: mybox; see `rmctl why node/mybox`" in doctor.out) == (5, True)
+    assert (
+        doctor.code,
+        "these agents have switched to the restored one: mybox; see `rmctl why node/mybox`" in doctor.out,
+    ) == (5, True)
     epoch.unlink()
     until(lambda: site.rmctl(*ready).out == "Connected\n")
     assert site.rmctl("doctor").code == 0

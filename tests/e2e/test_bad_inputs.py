@@ -110,20 +110,20 @@ TEXTS = [
     pytest.param("", "empty manifest", marks=pytest.mark.req("B1", "B80")),
     pytest.param(" \n\t", "empty manifest", marks=pytest.mark.req("B1")),
     pytest.param('{"kind":"Job"', "unexpected end of JSON", marks=pytest.mark.req("B2")),
-    pytest.param("{} {}", "data after the end of the document", marks=pytest.mark.req("B3")),
+    pytest.param("{} {}", "unexpected data after the document", marks=pytest.mark.req("B3")),
     pytest.param("[]", "manifest must be an object or a List", marks=pytest.mark.req("B4")),
     pytest.param('"x"', "manifest must be an object or a List", marks=pytest.mark.req("B4")),
     pytest.param("null", "manifest must be an object or a List", marks=pytest.mark.req("B4")),
     pytest.param("42", "manifest must be an object or a List", marks=pytest.mark.req("B4")),
-    pytest.param('{"spec":{"replicas":NaN}}', "spec.replicas: NaN is not JSON", marks=pytest.mark.req("B5")),
-    pytest.param('{"spec":{"x":-Infinity}}', "spec.x: -Infinity is not JSON", marks=pytest.mark.req("B6")),
+    pytest.param('{"spec":{"replicas":NaN}}', "spec.replicas: NaN is not valid JSON", marks=pytest.mark.req("B5")),
+    pytest.param('{"spec":{"x":-Infinity}}', "spec.x: -Infinity is not valid JSON", marks=pytest.mark.req("B6")),
     pytest.param('{"spec":{"x":1e400}}', "spec.x: number out of range", marks=pytest.mark.req("B7")),
     pytest.param('{"n":' + "9" * 4301 + "}", "n: integer outside the 64-bit range", marks=pytest.mark.req("B8")),
     pytest.param('{"n":9223372036854775808}', "n: integer outside the 64-bit range", marks=pytest.mark.req("B9")),
     pytest.param('{"a":1,"a":2}', 'a: duplicate key "a"', marks=pytest.mark.req("B10")),
-    pytest.param("[" * 1_000_000, "nesting deeper than 64", marks=pytest.mark.req("B14")),
-    pytest.param("[" * 990 + "]" * 990, "nesting deeper than 64", marks=pytest.mark.req("B15")),
-    pytest.param('{"metadata":{"labels":{"x":"\\ud800"}}}', "not valid Unicode text", marks=pytest.mark.req("B23")),
+    pytest.param("[" * 1_000_000, "nested more than 64 levels deep", marks=pytest.mark.req("B14")),
+    pytest.param("[" * 990 + "]" * 990, "nested more than 64 levels deep", marks=pytest.mark.req("B15")),
+    pytest.param('{"metadata":{"labels":{"x":"\\ud800"}}}', "invalid Unicode", marks=pytest.mark.req("B23")),
 ]
 
 
@@ -208,10 +208,10 @@ def test_a_malformed_agent_stream_is_rejected(fleet: Fleet, data: bytes, code: g
     ("name", "data", "line"),
     [
         ("bom.json", b"\xef\xbb\xbf{}", "bom.json:1:1: apiVersion: required"),
-        ("wide.json", '{"kind":"bundle"}'.encode("utf-16"), "not UTF-8"),
-        ("bytes.json", b'{"metadata":{"name":"\xff\xfe"}}', "not UTF-8 at byte 21"),
+        ("wide.json", '{"kind":"bundle"}'.encode("utf-16"), "invalid UTF-8"),
+        ("bytes.json", b'{"metadata":{"name":"\xff\xfe"}}', "invalid UTF-8 at byte 21"),
         ("bomb.yaml", b"a: &a [x,x]\nb: &b [*a,*a]\nc: [*b,*b]\n", "aliases are not allowed"),
-        ("deep.yaml", b"[" * 3000, "nesting deeper than 64"),
+        ("deep.yaml", b"[" * 3000, "nested more than 64 levels deep"),
         ("twice.yaml", b"kind: bundle\nkind: pool\n", 'kind: duplicate key "kind"'),
         ("tag.yaml", b"kind: !!python/object:os.system x\n", "tags are not allowed"),
     ],
@@ -230,13 +230,14 @@ NUL, ESC = "a\0b", "\x1b[2J\x1b[31mX"
 FIELDS: list[tuple[str, object, str]] = [
     ("metadata.name", "", "metadata.name: required"),
     ("metadata.name", None, "metadata.name: required"),
-    ("metadata.name", 5, "metadata.name: expected text"),
-    ("metadata.name", "a" * 64, "metadata.name: at most 63 characters"),
+    ("metadata.name", 5, "metadata.name: expected a string"),
+    ("metadata.name", "a" * 64, "metadata.name: must be at most 63 characters"),
     *(
         (
             "metadata.name",
             name,
-            "metadata.name: expected lower-case letters, digits and hyphens, with a letter or digit at both ends",
+            "metadata.name: expected lower-case letters, digits and hyphens, "
+            "starting and ending with a letter or digit",
         )
         for name in ("Job_A", "-a", "a-", "a..b", "a b", NUL, "\uff41\uff42\uff43", "j\u043eb", "a\u00b2", "\u0663")
     ),
@@ -251,21 +252,21 @@ FIELDS: list[tuple[str, object, str]] = [
     ("kind", "bundel", 'kind: unknown kind "bundel" (did you mean bundle?)'),
     ("apiVersion", "rmctl/v9", "apiVersion"),
     ("spec.replica", 2, "unknown field spec.replica"),
-    ("spec.priority", True, "spec.priority: expected an integer, got boolean"),
+    ("spec.priority", True, "spec.priority: expected an integer, got a boolean"),
     ("spec.priority", 1.5, "spec.priority: expected an integer, got 1.5"),
     ("spec.priority", 100.5, "spec.priority: expected an integer, got 100.5"),
-    ("spec.priority", "3", "spec.priority: expected an integer, got text"),
+    ("spec.priority", "3", "spec.priority: expected an integer, got a string"),
     ("spec.priority", -1001, "spec.priority: must be >= -1000"),
     ("spec.priority", 1_000_000, "spec.priority: must be <= 1000"),
-    ("spec.jobs", [{**JOB, "jobName": f"j{n}"} for n in range(65)], "spec.jobs: at most 64"),
-    ("job.command", [], "spec.jobs[0].command: expected a non-empty list of texts"),
-    ("job.command", "ls -la", "spec.jobs[0].command: expected a list, got text"),
-    ("job.command", [""], "spec.jobs[0].command: expected a non-empty list of texts"),
-    ("job.command", [1], "spec.jobs[0].command[0]: expected text, got 1"),
+    ("spec.jobs", [{**JOB, "jobName": f"j{n}"} for n in range(65)], "spec.jobs: must have at most 64"),
+    ("job.command", [], "spec.jobs[0].command: expected a non-empty list of strings"),
+    ("job.command", "ls -la", "spec.jobs[0].command: expected a list, got a string"),
+    ("job.command", [""], "spec.jobs[0].command: expected a non-empty list of strings"),
+    ("job.command", [1], "spec.jobs[0].command[0]: expected a string, got 1"),
     ("job.command", ["echo", NUL], "spec.jobs[0].command[1]: must not contain a null character"),
     ("job.env", {"A": NUL}, "spec.jobs[0].env.A: must not contain a null character"),
-    ("job.command", ["x" * 200_000], "spec.jobs[0].command: at most 131072 bytes"),
-    ("job.env", {f"N{n}": "" for n in range(60_000)}, "spec.jobs[0].env: at most 131072 bytes"),
+    ("job.command", ["x" * 200_000], "spec.jobs[0].command: must be at most 131072 bytes"),
+    ("job.env", {f"N{n}": "" for n in range(60_000)}, "spec.jobs[0].env: must be at most 131072 bytes"),
     ("job.env", {"RM_EFFECT": "x"}, "names that start with RM_ or NORSK_ are reserved"),
     ("job.env", {"NORSK_X": "x"}, "names that start with RM_ or NORSK_ are reserved"),
     ("job.env", {"A=B": "x"}, 'spec.jobs[0].env: "A=B": expected letters, digits and _'),
@@ -275,29 +276,29 @@ FIELDS: list[tuple[str, object, str]] = [
     ),
     ("job.logPath", "../x", "unknown field spec.jobs[0].logPath"),
     ("job.artifacts", ["/etc/passwd"], "unknown field spec.jobs[0].artifacts"),
-    ("job.runAs", 0, "spec.jobs[0].runAs: jobs run as the user of their agent"),
+    ("job.runAs", 0, "spec.jobs[0].runAs: jobs run as the agent's user"),
     ("job.uid", -1, "unknown field spec.jobs[0].uid"),
     *(
         ("requirements.requiredHostPorts", [port], "spec.jobs[0].requirements.requiredHostPorts[0]: ")
         for port in ("0/tcp", "65536/tcp", "80", "1935/tcpx", 80)
     ),
-    ("requirements.requiredHostPorts", ["80/tcp", "80/tcp"], '"80/tcp" is named twice'),
+    ("requirements.requiredHostPorts", ["80/tcp", "80/tcp"], 'duplicate value "80/tcp"'),
     ("requirements.requiredCapacity", -1, "requiredCapacity: must be > 0"),
-    ("requirements.requiredCapacity", 0.0000001, "requiredCapacity: at most three decimals"),
+    ("requirements.requiredCapacity", 0.0000001, "requiredCapacity: must have at most three decimal places"),
     ("requirements.requiredCapacity", 1e30, "requiredCapacity: must be <= 100000"),
-    ("requirements.requiredCapacity", "2 cores", "requiredCapacity: expected a number, got text"),
+    ("requirements.requiredCapacity", "2 cores", "requiredCapacity: expected a number, got a string"),
     *(
-        ("requirements.requiredMemoryMiB", amount, "requiredMemoryMiB: expected an integer, got text")
+        ("requirements.requiredMemoryMiB", amount, "requiredMemoryMiB: expected an integer, got a string")
         for amount in ("1.5.Gi", "10XB", "9e99Gi", "-1Mi")
     ),
     ("requirements.maxRestartsPerHour", -1, "maxRestartsPerHour: must be >= 0"),
     ("requirements.maxRestartsPerHour", 10**18, "maxRestartsPerHour: must be <= "),
-    ("job.stopGraceSeconds", "5", "stopGraceSeconds: expected a number, got text"),
+    ("job.stopGraceSeconds", "5", "stopGraceSeconds: expected a number, got a string"),
     ("job.readiness", {"tcp": 80, "periodSeconds": 0}, "readiness.periodSeconds: must be > 0"),
     ("job.coLocateWith", ["web"], "spec.jobs[0].coLocateWith: web → web"),
     ("job.separateFrom", ["web"], "spec.jobs[0].separateFrom: web → web"),
-    ("spec.pool", "nosuch", 'spec.pool: no pool "nosuch"'),
-    ("job.schedule", {"cron": "61 * * * *"}, 'schedule.cron: "61 * * * *" is not a cron schedule'),
+    ("spec.pool", "nosuch", 'spec.pool: pool "nosuch" not found'),
+    ("job.schedule", {"cron": "61 * * * *"}, 'schedule.cron: "61 * * * *" is not a valid cron schedule'),
     *(
         ("job.readiness", {"http": url}, "readiness.http: scheme or host not allowed")
         for url in ("file:///etc/passwd", "http://other.invalid/x", "http://[::1]:0", "http://0x7f.1:0/", "gopher://x")
@@ -370,8 +371,8 @@ def test_a_byte_order_mark_is_ignored(fleet: Fleet, tmp_path: Path) -> None:
     path = tmp_path / "bad.json"
     for mark in ("", "\ufeff"):
         path.write_text(mark + text, encoding="utf-8")
-        assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, 'spec.pool: no pool "nosuch"')
-        assert_rejected(fleet.rmctl("apply", "-f", "-", stdin=mark + text), 2, 'spec.pool: no pool "nosuch"')
+        assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, 'spec.pool: pool "nosuch" not found')
+        assert_rejected(fleet.rmctl("apply", "-f", "-", stdin=mark + text), 2, 'spec.pool: pool "nosuch" not found')
         response = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", (mark + text).encode())
         assert (response.code, response.body["details"]["causes"][0]["field"]) == (422, "spec.pool")
 
@@ -404,7 +405,7 @@ def test_one_invalid_document_rejects_the_whole_batch(
         ({"tiers": []}, "spec.tiers: at least 1 needed"),
         (
             {"tiers": [{"name": "a", "kind": "local-servers", "scaleOut": "fixed"}] * 2},
-            'spec.tiers[1].name: "a" is named twice',
+            'spec.tiers[1].name: duplicate tier name "a"',
         ),
         (
             {"tiers": [{"name": "a", "kind": "aws", "scaleOut": "elastic", "endpointUrl": "http://other.invalid"}]},
@@ -437,7 +438,7 @@ def test_a_spare_node_for_an_unknown_template_is_rejected(fleet: Fleet) -> None:
     spec = {"pool": "default", "spare": {"reservedFor": ["nope"]}}
     document = {"apiVersion": "rmctl/v1", "kind": "node", "metadata": {"name": "bad"}, "spec": spec}
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    assert_rejected(result, 2, 'spec.spare.reservedFor[0]: no template "nope"')
+    assert_rejected(result, 2, 'spec.spare.reservedFor[0]: template "nope" not found')
 
 
 @pytest.mark.usefixtures("unchanged")
@@ -456,24 +457,24 @@ def test_contradictory_placement_rules_are_reported_with_their_cycle(fleet: Flee
     assert_rejected(result, 2, 'spec.jobs[2].separateFrom: "a" shares a node with this job: c → b → a')
     both = [{**JOB, "coLocateWith": ["b"], "separateFrom": ["b"]}, {**JOB, "jobName": "b"}]
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", both))))
-    assert_rejected(result, 2, 'spec.jobs[0].coLocateWith: "b" is in separateFrom too')
+    assert_rejected(result, 2, 'spec.jobs[0].coLocateWith: "b" is also listed in separateFrom')
 
 
 @pytest.mark.req("B42", "B43", "B44", "B47", "B48", "B88", "B87", "B86", "B36", "B79", "B81")
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize(
-    ("words", "code", "line"),
+    ("args", "code", "line"),
     [
         (("get", "bundles", "-l", "env in ("), 2, "selector: column 9: "),
         (("get", "bundles", "-l", "env in ()"), 2, "selector: column 9: "),
         (("get", "bundles", "-l", "a,,b"), 2, "selector: column 3: "),
         (("get", "bundles", "-l", "vram > abc"), 2, "selector: column 8: > takes exactly one number"),
         (("get", "bundles", "-l", ",".join(f"k{n}" for n in range(33))), 2, "at most 32 expressions"),
-        (("get", "bundles", "--field-selector", "spec.pool=x"), 2, 'field "spec.pool" cannot be selected by'),
-        (("get", "pools", "--server", "unix:/" + "x" * 120), 2, "socket path is 121 bytes, limit 107"),
+        (("get", "bundles", "--field-selector", "spec.pool=x"), 2, 'cannot select by field "spec.pool"'),
+        (("get", "pools", "--server", "unix:/" + "x" * 120), 2, "socket path is 121 bytes; the limit is 107"),
         (("get", "pools", "--server", "host:99999"), 2, '"host:99999" is not unix:PATH'),
         (("get", "pools", "--server", ":"), 2, '":" is not unix:PATH'),
-        (("get", "pools", "--server", "unix:/nosuch.sock"), 4, "no server answers at unix:/nosuch.sock"),
+        (("get", "pools", "--server", "unix:/nosuch.sock"), 4, "cannot reach the server at unix:/nosuch.sock"),
         (("wait", "pool/default", "--timeout", "-1"), 2, '--timeout "-1"'),
         (("wait", "pool/default", "--timeout", "0"), 2, '--timeout "0"'),
         (("wait", "pool/default", "--timeout", "abc"), 2, '--timeout "abc"'),
@@ -491,8 +492,8 @@ def test_contradictory_placement_rules_are_reported_with_their_cycle(fleet: Flee
         (("get", "pool/a\u202eb"), 2, "pool name"),
     ],
 )
-def test_an_invalid_command_line_is_rejected(fleet: Fleet, words: tuple[str, ...], code: int, line: str) -> None:
-    assert_rejected(fleet.rmctl(*words), code, line)
+def test_an_invalid_command_line_is_rejected(fleet: Fleet, args: tuple[str, ...], code: int, line: str) -> None:
+    assert_rejected(fleet.rmctl(*args), code, line)
 
 
 @pytest.mark.req("B47", "B48")

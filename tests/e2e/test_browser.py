@@ -101,7 +101,10 @@ def test_the_page_auto_refreshes_without_csp_violations(fleet):
     with fleet.opened() as address:
         page = browse(address, "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
     assert page.console_messages == []
-    assert ("All is well: 1 job runs on 1 node." in page.text, "not connected" in page.text) == (True, False)
+    assert ("Everything is healthy: 1 job is running on 1 node." in page.text, "not connected" in page.text) == (
+        True,
+        False,
+    )
     assert "live, " in page.text
 
 
@@ -131,14 +134,14 @@ def test_a_resource_page_opens_by_name(fleet):
         page = browse(address, "--dump-dom")
     assert page.console_messages == []
     assert "<h1>job/seen/primary/web</h1>" in page.text
-    assert "job/seen/primary/web runs on node-w" in page.text
+    assert "job/seen/primary/web is running on node-w" in page.text
 
 
 def test_the_moves_page_auto_refreshes(fleet):
     with fleet.opened() as address:
         page = browse(address.replace("/ui?", "/ui/moves?"), "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
     assert page.console_messages == []
-    assert ("No job is moving." in page.text, "not connected" in page.text) == (True, False)
+    assert ("No jobs are moving." in page.text, "not connected" in page.text) == (True, False)
 
 
 def test_a_csp_violation_appears_in_the_console(tmp_path):

@@ -176,7 +176,10 @@ def test_an_update_with_insufficient_capacity_leaves_the_job_running(fleet: Elas
 
 @pytest.mark.parametrize(
     ("tier", "limits", "reason"),
-    [({"maxNodes": 1}, {}, "it has 1 of at most 1 nodes"), ({}, {"spendPerHour": 0.15}, "spends 0.1 of at most 0.15")],
+    [
+        ({"maxNodes": 1}, {}, "it is at its node limit (1 of 1)"),
+        ({}, {"spendPerHour": 0.15}, "is already spending 0.1 of its 0.15 limit"),
+    ],
 )
 def test_a_drain_dry_run_applies_the_same_limits_as_the_drain(fleet: ElasticFleet, tier, limits, reason: str) -> None:
     fleet.apply(POOL, a_pool(tiers=[FIXED]))
@@ -218,8 +221,8 @@ def test_a_job_that_exhausts_its_launch_budget_waits_until_it_is_restarted(fleet
     fleet.restart_server()
     fleet.advance(40, step=5)
     message = (
-        "the job has used up 1 instance within an hour, and machinesPerJobPerHour of pool local is 1; "
-        "`rmctl restart b/primary/web` resets the count"
+        "the job has used 1 instance in the last hour, and pool local has machinesPerJobPerHour 1; "
+        "run `rmctl restart b/primary/web` to reset the count"
     )
     assert (fleet.condition(JOB, "Unschedulable"), len(fleet.cloud.instances)) == (("ProvisionedTooOften", message), 1)
     assert "a new m5.large" not in str(fleet.why(JOB))
@@ -246,8 +249,8 @@ def test_an_image_that_cannot_start_the_job_is_launched_once(fleet: ElasticFleet
     fleet.advance(30, step=5)
     (node,) = fleet.agents
     message = (
-        f"no such thing on {node}. No more instances with that machine image are launched for it. "
-        "Fix the job or the tier's `machine`; `rmctl restart b/primary/web` tries again at once"
+        f"no such thing on {node}. No more instances with that machine image will be launched for it. "
+        "Fix the job or the tier's `machine`, then run `rmctl restart b/primary/web` to retry immediately"
     )
     assert fleet.condition(JOB, "Stalled") == (cause, message)
     with fleet.store.read() as tx:
@@ -286,7 +289,7 @@ def test_a_drain_launches_an_image_without_the_program_once(fleet: ElasticFleet)
     fleet.advance(60, step=5)
     (job,) = fleet.get("drain/own").status.jobs
     assert (job.obstacle, len(fleet.cloud.instances), fleet.is_running()) == ("NoFit", 1, True)
-    assert "a new instance with the same image, refused the job (no such thing)" in job.reason
+    assert "a new instance with the same image, rejected the job (no such thing)" in job.reason
 
 
 @pytest.mark.parametrize("how", ["stopped", "cron", "never ready"])
@@ -307,14 +310,14 @@ def test_an_idle_instance_with_a_volume_is_retained_until_the_job_is_deleted(fle
     fleet.advance(60, step=5)
     name = node.removeprefix("node/")
     assert len(fleet.cloud.live_instances) == 1
-    message = f"volumes are keeping 1 idle instance past idleSeconds: {name}. See `rmctl why {node}`"
+    message = f"1 idle instance retained past idleSeconds because of volumes: {name}. See `rmctl why {node}`"
     assert fleet.condition(POOL, "Retained") == ("Volumes", message)
-    assert section(fleet, node, "If no job comes") == (
-        "it is kept, because it may hold the only copy of these volumes:",
+    assert section(fleet, node, "If it stays idle") == (
+        "it will be kept, because it may hold the only copy of these volumes:",
         "  data of job/b/primary/web",
         f"to release it and lose the data, delete these jobs or run `rmctl delete {node}`",
     )
-    warning = f"terminating {name} deletes the volumes of b/primary/web; --keep-node keeps the instance"
+    warning = f"terminating {name} deletes the volumes of b/primary/web; use --keep-node to keep the instance"
     assert fleet.preview_drain(name)["warnings"] == [warning]
     fleet.delete(BUNDLE)
     fleet.wait(lambda: not fleet.cloud.live_instances and fleet.condition(POOL, "Retained") is None, 5)
@@ -342,7 +345,7 @@ def test_why_suggests_a_drain_once_the_jobs_of_an_instance_fit_on_the_fixed_tier
     fleet.join("small", vcpu=1)
     assert section(fleet, f"node/{node}", "To stop paying for it") == ()
     fleet.join("other", vcpu=1)
-    advice = "its jobs fit on other, small in tier own; a drain moves them and terminates the instance"
+    advice = "its jobs fit on other, small in tier own; drain it to move them and terminate the instance"
     assert section(fleet, f"node/{node}", "To stop paying for it") == (advice,)
     assert fleet.why(f"node/{node}").steps == (f"rmctl drain {node}",)
 
@@ -350,7 +353,7 @@ def test_why_suggests_a_drain_once_the_jobs_of_an_instance_fit_on_the_fixed_tier
 def test_a_reservation_reports_that_it_launches_nothing_and_uses_a_later_tier(fleet: ElasticFleet) -> None:
     fleet.apply(POOL, a_pool(tiers=[a_tier(), FIXED]))
     fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 1000}})
-    message = "the pool has no nodes; no instance is launched for a reservation, but a spare-pool can provide nodes"
+    message = "the pool has no nodes; reservations do not launch instances, but a spare-pool can provide nodes"
     assert (fleet.condition("reservation/r", "Unschedulable"), fleet.cloud.instances) == (("NoFit", message), {})
     fleet.join("own")
     assert fleet.condition("reservation/r") == ("Active", "is active on own")

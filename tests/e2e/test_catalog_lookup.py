@@ -88,7 +88,7 @@ def test_the_spot_price_is_the_latest_in_the_tiers_most_expensive_zone(clouds: C
     catalog = refreshed(clouds, tier)
     assert prices(tier, catalog) == {"m6i.large": 0.04}
     assert problems_of(tier, catalog) == (
-        '"m6i.xlarge" matches no usable type: m6i.xlarge has no spot price from aws; give it one in the tier\'s prices',
+        '"m6i.xlarge" matches no usable type: m6i.xlarge has no spot price from aws; set one in the tier\'s prices',
     )
 
 
@@ -203,7 +203,7 @@ def test_oci_shapes_are_launched_at_declared_prices(clouds: Clouds, oci: Catalog
     assert (catalog.types[0].architecture, catalog.types[0].shape.total_capacity) == ("arm64", 160)
     assert [problem.rpartition(": ")[2] for problem in problems_of(tier, catalog)] == [
         "VM.Standard.E4.Flex has a flexible size; declare it in candidateInstanceTypes",
-        "BM.Standard.A1.160 is arm64, which is not the tier's machine.architecture",
+        "BM.Standard.A1.160 is arm64, which does not match the tier's machine.architecture",
     ]
 
 

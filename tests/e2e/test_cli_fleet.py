@@ -82,7 +82,7 @@ def test_a_killed_job_restarts_and_records_the_signal(fleet: Fleet, tick: str) -
     events = fleet.rmctl("events", "--for", CLOCK).out
     assert "SIGKILL" in events
     described = fleet.rmctl("describe", CLOCK).out
-    assert described.startswith(f"{CLOCK} runs on mybox, ready for ")
+    assert described.startswith(f"{CLOCK} is running on mybox, ready for ")
     assert "StartJob  applied" in described
 
 
@@ -96,12 +96,12 @@ def test_a_manual_job_starts_and_stops_on_demand(fleet: Fleet, tick: str) -> Non
 
 def test_why_shows_the_history_and_placement_of_a_running_job(fleet: Fleet, tick: str) -> None:
     output = fleet.rmctl("why", "tick/clock").out
-    timeline = output.partition("How it got here\n")[2].partition("\nWhy this node\n")[0].splitlines()
+    timeline = output.partition("Startup timeline\n")[2].partition("\nWhy this node\n")[0].splitlines()
     entries = [line.split(maxsplit=1)[1] for line in timeline]
     assert entries[1].startswith("placed on mybox of 1 node, tier local")
     assert [entry.partition(" ")[0] for entry in entries[2:]] == ["StartJob", "applied", "ready"]
     assert "generation" in entries[0]
-    assert "mybox  chosen  the only one that fits" in output.partition("Why this node\n")[2]
+    assert "mybox  chosen  the only node that fits" in output.partition("Why this node\n")[2]
 
 
 def test_a_manual_restart_starts_a_new_process_and_is_not_counted(fleet: Fleet, tick: str) -> None:
@@ -123,7 +123,7 @@ def test_an_unschedulable_job_waits_and_reports_why(fleet: Fleet) -> None:
     why = fleet.rmctl("why", job).out
     described = fleet.rmctl("describe", job).out
     assert why.splitlines()[0] == described.splitlines()[0]
-    assert why.startswith(f"{job} waits for a place: no node fits: 1 node")
+    assert why.startswith(f"{job} is waiting for a node: no node fits: 1 node")
     assert fleet.rmctl("delete", "bundle", "big").out == "bundle/big deleted\n"
 
 
@@ -156,7 +156,7 @@ def test_nothing_more_is_placed_on_a_cordoned_node(fleet: Fleet) -> None:
     [
         ("avoidSpare", "restrat", '9:45: spec.jobs[0].requirements.onRuntimeFailure: "restrat" is not one of'),
         ("spec:", "spec:\n  replica: 2", "5:3: unknown field spec.replica"),
-        ("pool: default", "pool: defualt", '5:3: spec.pool: no pool "defualt"'),
+        ("pool: default", "pool: defualt", '5:3: spec.pool: pool "defualt" not found'),
         (
             "requiredCapacity: 0.5",
             "requiredCapacity: 0",
@@ -165,7 +165,7 @@ def test_nothing_more_is_placed_on_a_cordoned_node(fleet: Fleet) -> None:
         (
             "requiredCapacity: 0.5",
             "requiredCapacity: .nan",
-            "9:40: spec.jobs[0].requirements.requiredCapacity: NaN is not JSON",
+            "9:40: spec.jobs[0].requirements.requiredCapacity: NaN cannot be represented in JSON",
         ),
         ("kind: bundle", "kind: bundel", '2:1: kind: unknown kind "bundel" (did you mean bundle?)'),
         ("name: tick", "name: Tick_1", "3:12: metadata.name: expected lower-case letters"),

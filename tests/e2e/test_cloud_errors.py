@@ -172,7 +172,7 @@ def test_a_non_api_response_produces_a_short_error(either: CloudStage, status: i
     either.site.canned_replies.append(Reply(status, page, {"Content-Type": "text/html"}))
     either.launch()
     either.attempt()
-    sentence = f"{either.kind} sent an answer that is not one of its API: check the region and endpoint"
+    sentence = f"{either.kind} sent a response that is not from its API: check the region and endpoint"
     assert (either.get_effect().state, either.get_effect().error) == (UNKNOWN, sentence)
 
 
@@ -194,7 +194,7 @@ def test_an_unreachable_provider_is_retried_later(aws: CloudStage) -> None:
     aws.restart(endpoint=f"http://127.0.0.1:{port}")
     aws.launch()
     aws.attempt()
-    error = f"http://127.0.0.1:{port}/ cannot be reached: check the region, and the server's network"
+    error = f"cannot reach http://127.0.0.1:{port}/: check the region and the server's network"
     assert (aws.get_effect().state, aws.get_effect().error) == (LATER, error)
 
 
@@ -257,7 +257,7 @@ def test_a_launch_without_a_region_is_rejected_before_it_is_sent(either: CloudSt
     assert either.site is not None
     either.launch(region="")
     either.attempt()
-    error = f"neither tier cloud nor [{either.kind}] in the settings of the server names a region"
+    error = f"no region is set in tier cloud or in the [{either.kind}] section of the server settings"
     assert (either.get_effect().code, either.get_effect().error, either.site.requests) == ("INVALID", error, [])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +26,7 @@ from tests.support.presenting import summarize
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
 LARGE = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
-BACKOFFS = "Avoided after failed launches"
+BACKOFFS = "Backing off after failed launches"
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +66,7 @@ def test_a_rejected_termination_is_quoted_and_uncordon_is_never_suggested(fleet:
     fleet.advance(15)
     reasons = fleet.why(node)
     assert reasons.sentence == (
-        f"{node}: aws refused to terminate {instance}, which may still be running and billed: "
+        f"{node}: aws rejected the termination of {instance}, which may still be running and incurring charges: "
         "OperationNotPermitted: protected."
     )
     assert "termination protection" in sections(fleet, node)["To stop paying for it"][0]
@@ -79,13 +80,15 @@ def test_a_rejected_termination_is_quoted_and_uncordon_is_never_suggested(fleet:
 
 
 def test_a_move_shows_the_eviction_only_if_that_comes_before_its_own_deadline(fleet: ElasticFleet) -> None:
-    title = "If this phase does not end in time"
+    title = "If this phase times out"
     node = start(fleet)
     fleet.write(lambda tx: drains.request(tx, node, {"force": True, "timeoutMs": 3_600_000}))
-    assert sections(fleet, JOB)[title][0].endswith(f"the move is aborted, and the job stays on {node}")
+    assert re.fullmatch(
+        rf"the move will be aborted in \w+, and the job will stay on {node}", sections(fleet, JOB)[title][0]
+    )
     fleet.write(lambda tx: interruptions.record(tx, node, {"deadline": rfc3339(fleet.clock.time + 120)}))
     assert sections(fleet, JOB)[title] == (
-        f"in 1m30s the forced drain of {node} evicts the job, which is down until it starts elsewhere",
+        f"the forced drain of {node} will evict the job in 1m30s; it will be down until it starts elsewhere",
     )
 
 
@@ -103,9 +106,9 @@ def test_a_running_job_shows_the_launch_that_it_is_waiting_for(fleet: ElasticFle
     if refused:
         assert "InsufficientInstanceCapacity" in shown[BACKOFFS][0][-1]
     else:
-        assert shown["Machine"][0][-1].startswith("m5.xlarge of aws" if cause == "update" else "m5.large of aws")
+        assert shown["Machine"][0][-1].startswith("aws m5.xlarge" if cause == "update" else "aws m5.large")
         assert [row[1] for row in shown["Machine"]] == ["ordered", "launched", "connected"]
-        assert shown["If it does not join"][0] == "in 9m58s its jobs are rescheduled"
+        assert shown["If it does not join"][0] == "its jobs will be rescheduled in 9m58s"
 
 
 def test_a_boot_timeout_is_not_reported_as_a_rejected_launch(fleet: ElasticFleet) -> None:
@@ -115,7 +118,7 @@ def test_a_boot_timeout_is_not_reported_as_a_rejected_launch(fleet: ElasticFleet
     reasons = fleet.why(JOB)
     assert "did not connect within 20s" in sections(fleet, JOB)[BACKOFFS][0][-1]
     assert "m5.large is being avoided until" in str(reasons)
-    assert "Refused" not in str(reasons)
+    assert not re.search("Refused|Rejected", str(reasons))
 
 
 def test_an_abandoned_launch_is_not_counted_as_capacity(fleet: ElasticFleet) -> None:
@@ -127,7 +130,7 @@ def test_an_abandoned_launch_is_not_counted_as_capacity(fleet: ElasticFleet) -> 
     assert detail == fleet.condition(f"node/{abandoned.name}")[1]
     assert detail.startswith("its launch was abandoned: aws did not accept the launch within 15s: ")
     assert fleet.condition(POOL)[1].startswith(
-        "0 nodes, 0 of 0 vcpu claimed, 1 job waits, 1 abandoned launch; "
+        "0 nodes, 0 of 0 vCPU claimed, 1 job is waiting, 1 abandoned launch; "
         "aws is not responding: cannot check whether the launch succeeded: "
     )
     assert fleet.get(POOL).status.tiers[0].prospective == 0

@@ -70,10 +70,10 @@ def test_why_quotes_the_provider_and_suggests_no_join_when_no_tier_has_capacity(
     stage.run(5)
     for ref, step in ((JOB, "rmctl describe pool/local"), (POOL, "rmctl why job/b/primary/web")):
         reasons = stage.why(ref)
-        ((types, zone, _, quote),) = by_title(reasons)["Avoided after failed launches"]
+        ((types, zone, _, quote),) = by_title(reasons)["Backing off after failed launches"]
         assert (set(types.split(", ")), zone, reasons.steps) == (set(stage.types[:2]), stage.zones[0], (step,))
         assert NO_CAPACITY[stage.kind] in quote
-        assert "a new" not in str(by_title(reasons).get("Planned just now"))
+        assert "a new" not in str(by_title(reasons).get("Current placement result"))
 
 
 def test_rejected_credentials_back_off_the_whole_tier(stage: CascadeStage) -> None:
@@ -198,7 +198,7 @@ def test_why_shows_the_console_of_an_instance_that_never_joins_without_the_token
     token = join_token(machine.tags[EFFECT_TAG])
     stage.site.console = "early\n" * 50 + f"+ RM_JOIN_TOKEN={token}\r\n\x1b[0;31mUnit rmctl-agent not found\x1b[0m\r\n"
     stage.run(TIMEOUT + 25, lambda: not stage.nodes(), step=25)
-    lines = by_title(stage.why(JOB))[f"Console of {node.name}, whose agent did not connect"]
+    lines = by_title(stage.why(JOB))[f"Console output from {node.name}, whose agent did not connect"]
     assert lines[-3:] == ("early", "+ RM_JOIN_TOKEN=[join token]", "Unit rmctl-agent not found")
     assert (stage.degraded() or ())[0] == "BootTimeout"
     assert token not in stage.text(JOB) + stage.text(POOL)

@@ -110,14 +110,14 @@ def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: ContainerFleet, 
     pid = shop.status("pid")
     failed = shop.apply(manifest.replace("shell:1", "shell:9"))
     assert failed.code == 8
-    assert "shell:9: its registry has no such image on docked" in failed.err
+    assert "shell:9: image not found in the registry on docked" in failed.err
     assert shop.serves()
     assert shop.fleet.rmctl("undo", "bundle/site").code == 0
     assert shop.fleet.rmctl("wait", "bundle/site", "--timeout", "30s").code == 0
     assert shop.status("pid") == pid
     site.push_shell(f"{site.registry}/shell:2")
     planned = shop.fleet.rmctl("plan", "-f", "-", stdin=manifest.replace("shell:1", "shell:2"))
-    assert f"→ docked  pulls {site.registry}/shell:2, then restarts" in planned.out
+    assert f"→ docked  pulls {site.registry}/shell:2 and will then restart" in planned.out
     assert shop.apply(manifest.replace("shell:1", "shell:2")).code == 0
     assert shop.status("pid") != pid
 
@@ -126,7 +126,7 @@ def test_a_private_image_runs_once_the_job_has_a_login(shop: ContainerFleet, sit
     site.push_shell(f"{site.private}/shell:1")
     manifest = shop.manifest(f"{site.private}/shell:1")
     failed = shop.apply(manifest)
-    assert (failed.code, f"{site.private} denies access" in failed.err) == (8, True), failed.err
+    assert (failed.code, f"{site.private} denied access" in failed.err) == (8, True), failed.err
     assert (shop.status("restarts.failed"), shop.status("conditions[?(@.type=='Ready')].reason")) == ("0", "NoImage")
     assert shop.fleet.rmctl("secret", "set", "registry", "example", stdin=f"{USER}:{PASSWORD}").code == 0
     login = "container: {login: {secret: registry, key: example}}"

@@ -147,7 +147,7 @@ async def test_a_registry_login_pulls_a_private_image_and_is_never_stored(world:
     assert isinstance(response, Rejected)
     assert (response.code, response.error.partition(";")[0]) == (
         NO_IMAGE,
-        f"{site.private}/shell:1: {site.private} denies access",
+        f"{site.private}/shell:1: {site.private} denied access",
     )
     with_login = replace(attempt(job, 2), login=f"{USER}:{PASSWORD}")
     world.claim(with_login, "node-a")
@@ -207,7 +207,7 @@ async def test_an_image_for_another_architecture_is_rejected(world: World, site:
     site.push_for_architecture(image, "mips64le")
     await world.agent(engine=f"unix:{site.socket}")
     response = await start(world, world.job(image=image))
-    assert response == Rejected(f"{image}: the image has no build for this node's CPU architecture", NO_IMAGE)
+    assert response == Rejected(f"{image}: the image is not available for this node's CPU architecture", NO_IMAGE)
 
 
 async def test_a_container_that_exceeds_its_memory_limit_is_reported_as_out_of_memory(world: World, site: Site):

@@ -35,7 +35,7 @@ def test_a_list_skips_a_corrupt_row_with_a_warning(served, query):
     corrupt(served, "pool", "spoilt", spec="{}")
     response = served.client.get(f"{API}/pools{query}")
     assert (response.status_code, [pool["metadata"]["name"] for pool in response.json()["items"]]) == (200, ["local"])
-    assert "pool/spoilt is left out: its row in the database is corrupt" in response.headers["Warning"]
+    assert "pool/spoilt was omitted: its database row is corrupt" in response.headers["Warning"]
 
 
 def test_getting_a_corrupt_row_fails_with_a_hint(served):
@@ -44,23 +44,23 @@ def test_getting_a_corrupt_row_fails_with_a_hint(served):
     assert (response.status_code, response.json()["reason"], response.json()["message"]) == (
         503,
         "CorruptRow",
-        'pool "spoilt": its row in the database is corrupt',
+        'pool "spoilt": its database row is corrupt',
     )
     assert "rmctl delete pool/spoilt --force --reason WHY" in response.json()["details"]["hint"]
 
 
 @pytest.mark.parametrize(
-    "words", ["get pool spoilt", "describe pool/spoilt", "why pool/spoilt", "label pool spoilt a=b"]
+    "command", ["get pool spoilt", "describe pool/spoilt", "why pool/spoilt", "label pool spoilt a=b"]
 )
-def test_the_cli_names_the_corrupt_row_and_suggests_a_fix(served, words, capsys, monkeypatch):
+def test_the_cli_names_the_corrupt_row_and_suggests_a_fix(served, command, capsys, monkeypatch):
     corrupt(served, "pool", "spoilt", spec="{}")
     monkeypatch.setenv("RMCTL_TOKEN", TOKEN)
     server = f"--server=http://127.0.0.1:{served.port}"
-    assert main([server, *words.split()]) == 5
+    assert main([server, *command.split()]) == 5
     assert capsys.readouterr() == (
         "",
         (
-            'rmctl: error: (CorruptRow) pool "spoilt": its row in the database is corrupt\n'
+            'rmctl: error: (CorruptRow) pool "spoilt": its database row is corrupt\n'
             "hint: restore a backup with rmctl restore, or remove it with "
             "rmctl delete pool/spoilt --force --reason WHY\n"
         ),
@@ -71,7 +71,7 @@ def test_the_cli_names_the_corrupt_row_and_suggests_a_fix(served, words, capsys,
 
 def test_the_overview_page_reports_a_corrupt_row(served):
     corrupt(served, "pool", "spoilt", spec="{}")
-    assert "1 row is not as written: pool/spoilt." in served.client.get("/ui", headers={"Accept": "text/html"}).text
+    assert "1 row is corrupt: pool/spoilt." in served.client.get("/ui", headers={"Accept": "text/html"}).text
 
 
 @pytest.mark.parametrize(

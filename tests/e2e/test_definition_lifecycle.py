@@ -187,7 +187,7 @@ def test_an_invalid_spec_is_rejected_with_its_line_and_column(fleet: Fleet) -> N
     bad.write_text("apiVersion: rmctl/v1\nkind: note\nmetadata: {name: hi}\nspec:\n  path: 3\n  txt: x\n")
     rejected = fleet.rmctl("apply", "-f", str(bad))
     assert rejected.code == 2
-    assert f"{bad}:5:3: spec.path: expected text, got 3" in rejected.err
+    assert f"{bad}:5:3: spec.path: expected a string, got 3" in rejected.err
     assert f"{bad}:6:3: unknown field spec.txt (did you mean text?)" in rejected.err
     assert fleet.rmctl("get", "notes").out == ""
     patched = fleet.rmctl("apply", "-f", "-", "--dry-run=server", stdin=a_note(fleet))
@@ -196,23 +196,23 @@ def test_an_invalid_spec_is_rejected_with_its_line_and_column(fleet: Fleet) -> N
 
 @pytest.mark.req("T47")
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "reason"),
     [
         ("def (", "line 1: "),
         (
             NOTE.replace('resource_manager("note"', 'resource_manager("memo"'),
-            'defines "memo", the file name says "note"',
+            'defines "memo", but the filename requires "note"',
         ),
         ("import os; os._exit(4)", "the process exited while loading it"),
     ],
     ids=["syntax", "name", "exits"],
 )
-def test_an_invalid_definition_file_fails_the_apply_with_a_reason(fleet: Fleet, text: str, told: str) -> None:
+def test_an_invalid_definition_file_fails_the_apply_with_a_reason(fleet: Fleet, text: str, reason: str) -> None:
     put(fleet, "site", text)
     serve(fleet)
     rejected = fleet.rmctl("apply", "-f", "-", stdin=a_note(fleet))
     assert rejected.code == 2
-    assert told in rejected.err
+    assert reason in rejected.err
     assert fleet.rmctl("get", "notes").out == ""
 
 

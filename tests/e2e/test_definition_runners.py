@@ -18,22 +18,22 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[HostHarness]:
+def harness(tmp_path: Path) -> Iterator[HostHarness]:
     with a_host_harness(tmp_path) as opened:
         yield opened
 
 
 @pytest.mark.req("T50")
-def test_a_runner_is_reused_until_the_file_changes(house: HostHarness) -> None:
-    path = house.put("gadget")
-    first_ref, second_ref = house.create("gadget", "one"), house.create("gadget", "two")
-    assert house.run(limit=5) == 2
-    assert house.pid(first_ref) == house.pid(second_ref) != os.getpid()
-    first = house.pid(first_ref)
+def test_a_runner_is_reused_until_the_file_changes(harness: HostHarness) -> None:
+    path = harness.put("gadget")
+    first_ref, second_ref = harness.create("gadget", "one"), harness.create("gadget", "two")
+    assert harness.run(limit=5) == 2
+    assert harness.pid(first_ref) == harness.pid(second_ref) != os.getpid()
+    first = harness.pid(first_ref)
     path.write_text(path.read_text() + "\n# changed\n")
-    house.enqueue(first_ref)
-    house.run()
-    assert house.pid(first_ref) != first
+    harness.enqueue(first_ref)
+    harness.run()
+    assert harness.pid(first_ref) != first
     assert has_exited(first)
 
 
@@ -46,10 +46,10 @@ def test_a_runner_has_its_own_process_group_and_a_restricted_environment(
     body = """Path(resource.spec.directory, "seen").write_text(
         f"{os.getpgid(0) == os.getpid()} {os.environ.get('GREETING')} {sorted(os.environ)} {sys.flags.safe_path}"
     )"""
-    with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=60, pass_on=("GREETING",))) as house:
-        house.put("gadget", body)
-        house.create("gadget", "g", {"directory": str(tmp_path)})
-        house.run()
+    with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=60, pass_on=("GREETING",))) as harness:
+        harness.put("gadget", body)
+        harness.create("gadget", "g", {"directory": str(tmp_path)})
+        harness.run()
     seen = (tmp_path / "seen").read_text()
     assert seen.startswith("True hello ")
     assert seen.endswith(" True")
@@ -60,19 +60,19 @@ def test_a_runner_has_its_own_process_group_and_a_restricted_environment(
 def test_the_runner_never_receives_the_claim_token(tmp_path: Path) -> None:
     """The definition records everything that its runner received by dumping its own call stack."""
     body = """
-    frame, found = sys._getframe(), []
+    frame, scopes = sys._getframe(), []
     while frame:
-        found.append(repr(frame.f_locals))
+        scopes.append(repr(frame.f_locals))
         frame = frame.f_back
-    Path(resource.spec.directory, "seen").write_text("".join(found))
+    Path(resource.spec.directory, "seen").write_text("".join(scopes))
     """
-    with a_host_harness(tmp_path) as house:
+    with a_host_harness(tmp_path) as harness:
         tokens: list[str] = []
-        issue = house.environment.token
-        house.environment.token = lambda: tokens.append(issue()) or tokens[-1]  # type: ignore[func-returns-value,method-assign]
-        house.put("gadget", body)
-        house.create("gadget", "g", {"directory": str(tmp_path)})
-        house.run()
+        issue = harness.environment.token
+        harness.environment.token = lambda: tokens.append(issue()) or tokens[-1]  # type: ignore[func-returns-value,method-assign]
+        harness.put("gadget", body)
+        harness.create("gadget", "g", {"directory": str(tmp_path)})
+        harness.run()
     seen = (tmp_path / "seen").read_text()
     assert tokens
     assert "'generation': 1" in seen
@@ -97,27 +97,29 @@ async def reconcile(ctx, resource):
     ],
     ids=["plain", "async"],
 )
-def test_a_reconcile_that_times_out_runs_its_cleanup(house: HostHarness, tmp_path: Path, head: str) -> None:
+def test_a_reconcile_that_times_out_runs_its_cleanup(harness: HostHarness, tmp_path: Path, head: str) -> None:
     body = """
     try:
         time.sleep(3600)
     finally:
         Path(resource.spec.directory, "cleaned").write_text("yes")
     """
-    path = house.put("slow", body, deadline=1)
+    path = harness.put("slow", body, deadline=1)
     if head:
         path.write_text(HEAD + head)
-    ref = house.create("slow", "s", {"directory": str(tmp_path)})
-    house.run()
+    ref = harness.create("slow", "s", {"directory": str(tmp_path)})
+    harness.run()
     assert (tmp_path / "cleaned").read_text() == "yes"
     line = next(number for number, text in enumerate(path.read_text().splitlines(), 1) if "sleep(3600)" in text)
-    message = f"no result after 1 s, at slow.resource_manager.py:{line}: the runner was stopped"
-    assert house.events(ref) == [f"ReconcileFailed: {message}"]
-    assert house.errors(ref) == 1
+    message = f"timed out after 1 s, at slow.resource_manager.py:{line}: the runner was stopped"
+    assert harness.events(ref) == [f"ReconcileFailed: {message}"]
+    assert harness.errors(ref) == 1
 
 
 @pytest.mark.req("CM9", "T49")
-def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house: HostHarness, tmp_path: Path) -> None:
+def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(
+    harness: HostHarness, tmp_path: Path
+) -> None:
     body = """
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     child = subprocess.Popen(["sleep", "3600"], preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
@@ -128,41 +130,41 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house
         except BaseException:
             pass
     """
-    house.put("deaf", body, deadline=1)
-    ref = house.create("deaf", "d", {"directory": str(tmp_path)})
-    house.run()
+    harness.put("deaf", body, deadline=1)
+    ref = harness.create("deaf", "d", {"directory": str(tmp_path)})
+    harness.run()
     started = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
     until(lambda: all(map(has_exited, started)))
-    assert house.errors(ref) == 1
+    assert harness.errors(ref) == 1
     assert not list((tmp_path / "data" / "runners").iterdir())
 
 
 HOSTILE = {
-    "exits in mid-pass": ("os._exit(7)", "the runner exited with 7"),
+    "exits during a reconcile": ("os._exit(7)", "the runner exited with 7"),
     "calls sys.exit": ("sys.exit(3)", "the definition called sys.exit(3)"),
     "kills itself": ("os.kill(os.getpid(), signal.SIGKILL)", "the runner was killed by signal 9"),
     "raises": ("raise RuntimeError('no')", "RuntimeError: no (bad.resource_manager.py:"),
     "returns nonsense": ("return 7", "reconcile returned int"),
     "takes all memory": ("x = bytearray(64 << 30)", "out of memory"),
     "recurses": ("f = lambda: f()\n    f()", "RecursionError"),
-    "never ends": ("while True: pass", "no result after 2 s, at bad.resource_manager.py:"),
-    "says too much": (
+    "never ends": ("while True: pass", "timed out after 2 s, at bad.resource_manager.py:"),
+    "sends an oversized message": (
         "return ctx.settled({'pid': 1}, conditions=[condition_true('Ready', 'x', 'm' * (9 << 20))])",
-        "the runner was stopped: it sent a message of more than 8388608 bytes",
+        "the runner was stopped: it sent a message larger than 8388608 bytes",
     ),
-    "says what is no text": (
+    "sends invalid Unicode": (
         "return ctx.settled(conditions=[condition_true('Ready', 'x', chr(0xd800))])",
         "UnicodeEncodeError",
     ),
-    "raises what cannot be printed": (
+    "raises an unprintable exception": (
         "class E(Exception):\n        __str__ = lambda self: 1 / 0\n    raise E()",
-        "E: its message is unavailable: str() raised ZeroDivisionError (bad.resource_manager.py:",
+        "E: message unavailable: str() raised ZeroDivisionError (bad.resource_manager.py:",
     ),
     "kills its group": ("os.killpg(0, signal.SIGKILL)", "the runner was killed by signal 9"),
     "reads its input": ("input('yes? ')", "EOFError: EOF when reading a line (bad.resource_manager.py:"),
-    "forgets where it is": ("os.chdir('/'); sys.path.clear(); sys.modules.clear(); 1 / 0", "ZeroDivisionError"),
+    "clears its import state": ("os.chdir('/'); sys.path.clear(); sys.modules.clear(); 1 / 0", "ZeroDivisionError"),
     "closes every file": ("os.closerange(0, 4096)", "the runner "),
-    "writes to the line": (
+    "writes to the channel": (
         "os.write(max(int(n) for n in os.listdir('/proc/self/fd') if n > '2'), b'x')\n    raise ValueError('no')",
         "",
     ),
@@ -171,21 +173,21 @@ HOSTILE = {
 
 @pytest.mark.req("T49", "T23")
 @pytest.mark.parametrize("what", HOSTILE)
-def test_a_misbehaving_definition_affects_only_its_own_key(house: HostHarness, what: str) -> None:
+def test_a_misbehaving_definition_affects_only_its_own_key(harness: HostHarness, what: str) -> None:
     body, message = HOSTILE[what]
-    house.put("bad", body, deadline=2)
-    house.put("good")
-    bad = house.create("bad", "b")
-    house.run()
-    good = house.create("good", "g")
-    house.run()
-    assert message in house.events(bad)[0]
-    assert house.errors(bad) == 1
-    assert house.ready(good) == "True/Fine"
+    harness.put("bad", body, deadline=2)
+    harness.put("good")
+    bad = harness.create("bad", "b")
+    harness.run()
+    good = harness.create("good", "g")
+    harness.run()
+    assert message in harness.events(bad)[0]
+    assert harness.errors(bad) == 1
+    assert harness.ready(good) == "True/Fine"
 
 
 @pytest.mark.req("T49")
-def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: HostHarness, tmp_path: Path) -> None:
+def test_a_definition_that_forks_replies_once_and_leaks_no_children(harness: HostHarness, tmp_path: Path) -> None:
     body = """
     for _ in range(5):
         if os.fork() == 0:
@@ -198,12 +200,12 @@ def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: HostH
         time.sleep(0.01)
     """
     (tmp_path / "children").write_text("")
-    house.put("forks", body)
-    ref = house.create("forks", "f", {"directory": str(tmp_path)})
-    house.run()
-    assert house.ready(ref) == "True/Fine"
-    runner = house.pid(ref)
-    house.host.reconciler.stop()
+    harness.put("forks", body)
+    ref = harness.create("forks", "f", {"directory": str(tmp_path)})
+    harness.run()
+    assert harness.ready(ref) == "True/Fine"
+    runner = harness.pid(ref)
+    harness.host.reconciler.stop()
     children = [int(pid) for pid in (tmp_path / "children").read_text().split()]
     assert len(children) == 5
     assert has_exited(runner)
@@ -212,7 +214,7 @@ def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: HostH
 
 
 @pytest.mark.req("T49")
-def test_a_leaked_thread_cannot_create_effects_for_another_resource(house: HostHarness) -> None:
+def test_a_leaked_thread_cannot_create_effects_for_another_resource(harness: HostHarness) -> None:
     """The thread uses its original context, both while the runner is idle and during another reconcile."""
     body = """
     def late():
@@ -226,17 +228,17 @@ def test_a_leaked_thread_cannot_create_effects_for_another_resource(house: HostH
         return ctx.settled()
     time.sleep(0.1)
     """
-    house.put("thr", body)
-    worker, bystander = house.create("thr", "worker"), house.create("thr", "well")
-    assert house.run(limit=2) == 2
-    assert (house.ready(bystander), house.effects(bystander)) == ("True/Fine", [])
-    house.enqueue(bystander)
-    house.enqueue(worker)
-    house.run(limit=2)
-    assert (house.ready(bystander), house.effects(bystander), house.errors(bystander)) == ("True/Fine", [], 0)
+    harness.put("thr", body)
+    worker, bystander = harness.create("thr", "worker"), harness.create("thr", "well")
+    assert harness.run(limit=2) == 2
+    assert (harness.ready(bystander), harness.effects(bystander)) == ("True/Fine", [])
+    harness.enqueue(bystander)
+    harness.enqueue(worker)
+    harness.run(limit=2)
+    assert (harness.ready(bystander), harness.effects(bystander), harness.errors(bystander)) == ("True/Fine", [], 0)
 
 
-def test_a_runner_that_sends_unsolicited_messages_is_not_reused(house: HostHarness) -> None:
+def test_a_runner_that_sends_unsolicited_messages_is_not_reused(harness: HostHarness) -> None:
     spam = """
     if resource.key == "spam":
         for number in range(3, 64):
@@ -245,85 +247,85 @@ def test_a_runner_that_sends_unsolicited_messages_is_not_reused(house: HostHarne
             except OSError:
                 pass
     """
-    house.put("sock", spam)
-    house.create("sock", "spam")
-    house.run()
-    bystander = house.create("sock", "well", {"size": 7})
-    house.run()
-    assert (house.ready(bystander), house.get(bystander).status.own["size"]) == ("True/Fine", 7)
+    harness.put("sock", spam)
+    harness.create("sock", "spam")
+    harness.run()
+    bystander = harness.create("sock", "well", {"size": 7})
+    harness.run()
+    assert (harness.ready(bystander), harness.get(bystander).status.own["size"]) == ("True/Fine", 7)
 
 
 @pytest.mark.req("T49")
-def test_definition_output_is_drained_and_only_its_tail_is_retained(house: HostHarness) -> None:
-    house.put(
+def test_definition_output_is_drained_and_only_its_tail_is_retained(harness: HostHarness) -> None:
+    harness.put(
         "loud", "[sys.stdout.write('x' * 1_000_000 + '\\n') for _ in range(200)]\n    os.write(1, b'last words\\n')"
     )
-    ref = house.create("loud", "l")
-    house.run()
-    assert house.ready(ref) == "True/Fine"
-    house.put(
+    ref = harness.create("loud", "l")
+    harness.run()
+    assert harness.ready(ref) == "True/Fine"
+    harness.put(
         "loud",
         "[os.write(2, b'y' * 1_000_000) for _ in range(20)]\n    os.write(2, b'\\nlast words\\n')\n    os._exit(1)",
     )
-    house.enqueue(ref)
-    house.run()
-    assert house.events(ref)[0] == "ReconcileFailed: the runner exited with 1: last words"
+    harness.enqueue(ref)
+    harness.run()
+    assert harness.events(ref)[0] == "ReconcileFailed: the runner exited with 1: last words"
 
 
 @pytest.mark.req("T49")
 @pytest.mark.parametrize(
-    ("text", "told", "seconds"),
+    ("text", "reason", "seconds"),
     [
-        ("while True: pass", "not loaded after 1 s", 1),
+        ("while True: pass", "loading timed out after 1 s", 1),
         ("import os; os._exit(3)", "the process exited while loading it", 60),
         ("x = bytearray(64 << 30)", "out of memory", 60),
     ],
-    ids=["imports for ever", "exits", "takes all memory"],
+    ids=["never finishes importing", "exits", "takes all memory"],
 )
 def test_a_file_that_cannot_be_loaded_stalls_its_own_resources(
-    tmp_path: Path, text: str, told: str, seconds: float
+    tmp_path: Path, text: str, reason: str, seconds: float
 ) -> None:
-    with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=seconds, grace_seconds=0.5)) as house:
-        house.put("bad")
-        (house.files / "bad.resource_manager.py").write_text(text)
-        bad = house.create("bad", "b")
-        house.run()
-        assert house.ready(bad) == "False/DefinitionUnusable"
-        stalled = next(condition for condition in house.get(bad).status.conditions if condition.type == "Stalled")
-        assert told in stalled.message
+    with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=seconds, grace_seconds=0.5)) as harness:
+        harness.put("bad")
+        (harness.files / "bad.resource_manager.py").write_text(text)
+        bad = harness.create("bad", "b")
+        harness.run()
+        assert harness.ready(bad) == "False/DefinitionUnusable"
+        stalled = next(condition for condition in harness.get(bad).status.conditions if condition.type == "Stalled")
+        assert reason in stalled.message
 
 
 @pytest.mark.req("T49")
-def test_a_load_failure_is_cached_until_the_file_changes(house: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    house.put("bad").write_text("def (")
+def test_a_load_failure_is_cached_until_the_file_changes(harness: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    harness.put("bad").write_text("def (")
     tried: list[str] = []
     started = RunnerPool._started
     monkeypatch.setattr(
         RunnerPool, "_started", lambda pool, path, digest: tried.append(digest) or started(pool, path, digest)
     )
-    refs = [house.create("bad", name) for name in "abc"]
-    assert house.run(limit=3) == 3
-    assert [house.ready(ref) for ref in refs] == ["False/DefinitionUnusable"] * 3
+    refs = [harness.create("bad", name) for name in "abc"]
+    assert harness.run(limit=3) == 3
+    assert [harness.ready(ref) for ref in refs] == ["False/DefinitionUnusable"] * 3
     assert len(tried) == 1
-    house.put("bad")
-    house.enqueue(refs[0])
-    house.run()
-    assert house.ready(refs[0]) == "True/Fine"
+    harness.put("bad")
+    harness.enqueue(refs[0])
+    harness.run()
+    assert harness.ready(refs[0]) == "True/Fine"
 
 
 @pytest.mark.req("T49", "T27")
-def test_stuck_reconciles_do_not_starve_other_kinds(house: HostHarness, tmp_path: Path) -> None:
+def test_stuck_reconciles_do_not_starve_other_kinds(harness: HostHarness, tmp_path: Path) -> None:
     """One kind has more stuck resources than there are workers, yet the other kind does not wait for a deadline."""
-    house.put("deaf", "Path(resource.spec.directory, str(os.getpid())).touch(); time.sleep(3600)")
-    house.put("good")
+    harness.put("deaf", "Path(resource.spec.directory, str(os.getpid())).touch(); time.sleep(3600)")
+    harness.put("good")
     markers = tmp_path / "began"
     markers.mkdir()
     for number in range(6):
-        house.create("deaf", f"d{number}", {"directory": str(markers)})
-    house.host.reconciler.start()
+        harness.create("deaf", f"d{number}", {"directory": str(markers)})
+    harness.host.reconciler.start()
     until(lambda: len(list(markers.iterdir())) >= 3)
-    good = house.create("good", "g")
-    until(lambda: house.ready(good) == "True/Fine")
+    good = harness.create("good", "g")
+    until(lambda: harness.ready(good) == "True/Fine")
     assert len(list(markers.iterdir())) == 3
 
 
@@ -348,41 +350,41 @@ def test_an_orphaned_runner_is_killed_but_a_process_that_reused_its_pid_is_not(t
 
 
 @pytest.mark.req("T51")
-def test_a_runner_notices_that_its_server_is_gone(house: HostHarness, tmp_path: Path) -> None:
-    house.put("gadget")
-    ref = house.create("gadget", "g")
-    house.run()
-    runner = psutil.Process(house.pid(ref))
+def test_a_runner_notices_that_its_server_is_gone(harness: HostHarness, tmp_path: Path) -> None:
+    harness.put("gadget")
+    ref = harness.create("gadget", "g")
+    harness.run()
+    runner = psutil.Process(harness.pid(ref))
     (record,) = (tmp_path / "data" / "runners").iterdir()
     assert (int(record.name), float(record.read_text())) == (runner.pid, runner.create_time())
-    house.host._pool._idle[0].channel.close()
+    harness.host._pool._idle[0].channel.close()
     assert psutil.wait_procs([runner], timeout=60)[1] == []
 
 
 @pytest.mark.req("T23")
-def test_shutdown_releases_the_claim_without_counting_an_error(house: HostHarness, tmp_path: Path) -> None:
-    house.put("slow", "Path(resource.spec.directory, 'begun').touch(); time.sleep(3600)")
-    ref = house.create("slow", "s", {"directory": str(tmp_path)})
-    house.host.reconciler.start()
+def test_shutdown_releases_the_claim_without_counting_an_error(harness: HostHarness, tmp_path: Path) -> None:
+    harness.put("slow", "Path(resource.spec.directory, 'begun').touch(); time.sleep(3600)")
+    ref = harness.create("slow", "s", {"directory": str(tmp_path)})
+    harness.host.reconciler.start()
     until((tmp_path / "begun").exists)
-    house.host.reconciler.stop(timeout=120)
-    assert (house.errors(ref), house.events(ref)) == (0, [])
-    with house.store.read() as tx:
+    harness.host.reconciler.stop(timeout=120)
+    assert (harness.errors(ref), harness.events(ref)) == (0, [])
+    with harness.store.read() as tx:
         (row,) = queue.list_all(tx)
     assert row.expires_at is None
-    assert row.available_at <= house.environment.now()
-    assert house.run() == 0
+    assert row.available_at <= harness.environment.now()
+    assert harness.run() == 0
 
 
 @pytest.mark.req("T23")
-def test_shutdown_while_loading_a_file_records_no_error(house: HostHarness, tmp_path: Path) -> None:
+def test_shutdown_while_loading_a_file_records_no_error(harness: HostHarness, tmp_path: Path) -> None:
     marker = tmp_path / "begun"
-    house.put("slow", head=f"Path({str(marker)!r}).touch(); time.sleep(3600)")
-    ref = house.create("slow", "s")
-    house.host.reconciler.start()
+    harness.put("slow", head=f"Path({str(marker)!r}).touch(); time.sleep(3600)")
+    ref = harness.create("slow", "s")
+    harness.host.reconciler.start()
     until(marker.exists)
-    house.host.reconciler.stop(timeout=120)
-    assert (house.errors(ref), house.events(ref), house.ready(ref)) == (0, [], "")
+    harness.host.reconciler.stop(timeout=120)
+    assert (harness.errors(ref), harness.events(ref), harness.ready(ref)) == (0, [], "")
 
 
 @pytest.mark.req("T57", "S19")
@@ -404,40 +406,40 @@ def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
     return ctx.settled({"size": 1}, conditions=[condition_true("Ready", "Fine", f"efficient {token}")])
     """
     limits = RunnerLimits(load_seconds=60, grace_seconds=0.5, pass_on=("THE_TOKEN", "SHORT"))
-    with a_host_harness(tmp_path, limits=limits) as house:
-        house.put("leaky", body)
-        ref = house.create("leaky", "l")
-        house.run(limit=5)
-        message = house.get(ref).status.conditions[0].message
+    with a_host_harness(tmp_path, limits=limits) as harness:
+        harness.put("leaky", body)
+        ref = harness.create("leaky", "l")
+        harness.run(limit=5)
+        message = harness.get(ref).status.conditions[0].message
         assert message == "efficient ***"
         for generation in (2, 3):
-            house.store.write(
+            harness.store.write(
                 lambda tx, size=generation: resources.replace(tx, resources.get(tx, ref), document={"size": size})
             )
-            until(house.run)
-        assert any("ValueError: ***" in event for event in house.events(ref))
-        assert any("the runner exited with 1: ***" in event for event in house.events(ref))
+            until(harness.run)
+        assert any("ValueError: ***" in event for event in harness.events(ref))
+        assert any("the runner exited with 1: ***" in event for event in harness.events(ref))
     files = [path for path in (tmp_path / "data").rglob("*") if path.is_file()]
     assert files
     assert not [path for path in files if b"sentinel" in path.read_bytes()]
 
 
 @pytest.mark.req("CM6")
-def test_starting_and_stopping_a_host_are_idempotent(house: HostHarness) -> None:
-    house.put("gadget")
-    ref = house.create("gadget", "g")
-    house.host.start()
-    house.host.start()
-    until(lambda: house.ready(ref) == "True/Fine")
-    house.host.stop()
-    house.host.stop()
-    assert has_exited(house.pid(ref))
-    assert house.errors(ref) == 0
+def test_starting_and_stopping_a_host_are_idempotent(harness: HostHarness) -> None:
+    harness.put("gadget")
+    ref = harness.create("gadget", "g")
+    harness.host.start()
+    harness.host.start()
+    until(lambda: harness.ready(ref) == "True/Fine")
+    harness.host.stop()
+    harness.host.stop()
+    assert has_exited(harness.pid(ref))
+    assert harness.errors(ref) == 0
 
 
 @pytest.mark.req("T37")
 def test_an_effect_whose_runner_dies_before_its_receipt_is_observed_by_the_next_one(
-    house: HostHarness, tmp_path: Path
+    harness: HostHarness, tmp_path: Path
 ) -> None:
     body = """
     done = Path(resource.spec.directory, "done")
@@ -449,13 +451,13 @@ def test_an_effect_whose_runner_dies_before_its_receipt_is_observed_by_the_next_
     seen = lambda: "found" if done.exists() else None
     ctx.effects.ensure(key="k", kind="make", request={}, observe=seen, apply=apply)
     """
-    house.put("frail", body)
-    ref = house.create("frail", "f", {"directory": str(tmp_path)})
-    house.run()
-    assert house.effects(ref) == [("k", "pending", 1)]
+    harness.put("frail", body)
+    ref = harness.create("frail", "f", {"directory": str(tmp_path)})
+    harness.run()
+    assert harness.effects(ref) == [("k", "pending", 1)]
     (tmp_path / "spared").touch()
-    house.enqueue(ref)
-    until(house.run)
-    assert house.effects(ref) == [("k", "applied", 2)]
+    harness.enqueue(ref)
+    until(harness.run)
+    assert harness.effects(ref) == [("k", "applied", 2)]
     assert (tmp_path / "done").read_text() == "x"
-    assert house.ready(ref) == "True/Fine"
+    assert harness.ready(ref) == "True/Fine"

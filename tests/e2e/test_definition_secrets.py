@@ -51,15 +51,15 @@ def reconcile(ctx, resource):
             observe=lambda: Unknown(token),
             apply=lambda: Unknown(f"401 {token}"),
         )
-    told = [condition_false(kind, "Told", token) for kind in ("Ready", "Heard")]
-    return ctx.settled({"noted": token, **({"run": run.error} if run.error else {})}, conditions=told)
+    conditions = [condition_false(kind, "Told", token) for kind in ("Ready", "Heard")]
+    return ctx.settled({"noted": token, **({"run": run.error} if run.error else {})}, conditions=conditions)
 """
 WORKFLOW = """
 import os
 from rmctl import workflow
 
 @workflow("spill")
-def spill(run, given):
+def spill(run, inputs):
     run.step("one", lambda: os.environ["FORGE_TOKEN"])
     print(os.environ["FORGE_TOKEN"], flush=True)
     raise RuntimeError(os.environ["FORGE_TOKEN"])

@@ -66,11 +66,11 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
         r"Refreshed +\d+\w+ ago",
         f"Image +{AMI}",
         "Problem +pricing:GetProducts: AccessDeniedException: .*; using the last known prices",
-        r'Problem +"m99\.\*" matches no instance type of aws in eu-central-1',
-        r"m6i\.large +2 vcpu +7577 MiB estimated +0\.096 per hour",
+        r'Problem +"m99\.\*" matches no aws instance type in eu-central-1',
+        r"m6i\.large +2 vCPU +7577 MiB estimated +0\.096 per hour",
     ):
         assert re.search(line, described), described
     assert fleet.rmctl("apply", "-f", "-", stdin=SPARES % "m6i.large").code == 0
     for name in ("c6i.large", "m6i.*"):
         rejected = fleet.rmctl("apply", "-f", "-", stdin=SPARES % name)
-        assert f'"{name}" is not one of tier on-demand' in rejected.err
+        assert f'"{name}" is not an instance type of tier on-demand' in rejected.err

@@ -76,7 +76,7 @@ def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fl
     described = fleet.rmctl("describe", "drain/a").out
     for job, reason in stuck.items():
         assert job in described
-        assert "1 node has 0 vcpu free, 1 needed" in reason
+        assert "1 node has 0 vCPU free, 1 needed" in reason
     assert "ch/primary/j0 migrated" in fleet.rmctl("events", "drain/a").out
 
     assert fleet.rmctl("server", "stop").code == 0
@@ -117,7 +117,7 @@ def test_the_last_ready_replica_moves_only_when_forced(fleet: Fleet) -> None:
     wait_for(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
     node = nodes_of_jobs(fleet)["pair.primary.j0"]
     assert node is not None
-    reason = "stays: it is the last ready job, and pair/backup/j0 is not ready; --force does not wait"
+    reason = "stays: it is the last ready job, and pair/backup/j0 is not ready; use --force to move it now"
     assert reason in fleet.rmctl("drain", node, "--dry-run").out
     result = fleet.rmctl("drain", node, "--timeout", "1s")
     assert (result.code, "pair/primary/j0" in result.err) == (8, True), result.err
@@ -151,8 +151,10 @@ def test_an_uncordon_lists_every_job_and_lets_an_in_flight_move_finish(fleet: Fl
     *moved, moving = until(lambda: stopped.read_text().split(), lambda jobs: len(jobs) == 4)
     wait_for(fleet, f"job/{moving}", "{.status.phase}", "stopping")
     jobs = [f"ch/primary/j{number}" for number in range(5)]
-    outcomes = dict.fromkeys(jobs, "stays on a: its move had not begun") | dict.fromkeys(moved, "has left: runs on b")
-    outcomes[moving] = "moves on to b: its move has begun"
+    outcomes = dict.fromkeys(jobs, "stays on a: its move had not started") | dict.fromkeys(
+        moved, "has left the node: is running on b"
+    )
+    outcomes[moving] = "is still moving to b: its move has already started"
 
     preview = fleet.rmctl("uncordon", "a", "--dry-run")
     assert preview.out.startswith("node/a would be uncordoned\n")
@@ -187,7 +189,7 @@ def test_a_forced_drain_kills_a_job_that_does_not_stop_and_counts_no_restart(fle
     result = fleet.rmctl("drain", "a", "--timeout", "2s", "--force", "--reason", "new kernel")
     assert result.code == 0, result.err
     outage, grace = result.err.splitlines()[:2]
-    assert outage == "rmctl: warning: no job of ch/j0 will be running: no other node fits"
+    assert outage == "rmctl: warning: no job in ch/j0 will be running: no other node fits"
     assert grace.startswith("rmctl: warning: ch/primary/j0 may take 30s to stop"), result.err
     assert nodes_of_jobs(fleet) == {"ch.primary.j0": None}
     status = read(fleet, "job/ch/primary/j0")["status"]
@@ -210,7 +212,7 @@ def test_an_eviction_lists_the_affected_jobs_and_requires_confirmation(fleet: Fl
     apply_bundle(fleet, "ch", 1)
     fleet.agent("b", "--capacity", "1")
     unconfirmed = fleet.rmctl("evict", "a", "--reason", "on fire")
-    assert (unconfirmed.code, unconfirmed.err.splitlines()[0]) == (2, "ends ch/primary/j0 on a")
+    assert (unconfirmed.code, unconfirmed.err.splitlines()[0]) == (2, "will terminate ch/primary/j0 on a")
     assert nodes_of_jobs(fleet) == {"ch.primary.j0": "a"}
     result = fleet.rmctl("evict", "a", "--reason", "on fire", "--yes")
     assert (result.code, result.out) == (0, "node/a drained\n"), result.err
@@ -224,7 +226,7 @@ def test_a_drain_terminates_a_stopped_but_running_job_without_rescheduling_it(fl
     fleet.agent("b", "--capacity", "1")
     assert fleet.rmctl("stop", "ch/j0").code == 0
     preview = fleet.rmctl("drain", "a", "--dry-run")
-    assert "ends: it was stopped with `rmctl stop`" in preview.out
+    assert "was stopped with `rmctl stop` and will not be restarted elsewhere" in preview.out
     assert fleet.rmctl("drain", "a").code == 0
     assert read(fleet, "job/ch/primary/j0")["status"]["phase"] == "dormant"
     assert [job["status"] for job in read(fleet, "drain/a")["status"]["jobs"]] == ["terminated"]
@@ -246,7 +248,7 @@ def test_an_uncordon_can_also_abort_a_move_whose_old_instance_still_serves(fleet
     wait_for(fleet, "job/ch/primary/j0", "{.status.move.targetNode}", "b")
 
     uncordoned = fleet.rmctl("uncordon", "a", "--abort-moves")
-    assert uncordoned.out.splitlines()[1:] == ["  ch/primary/j0  stays on a: its move to b is aborted"]
+    assert uncordoned.out.splitlines()[1:] == ["  ch/primary/j0  stays on a: its move to b was aborted"]
     wait_for(fleet, "node/b", "{.status.capacity.vcpu.reserved}", "0.0")
     after = read(fleet, "job/ch/primary/j0")["status"]
     assert (after["node"], after["pid"]) == ("a", before["pid"])

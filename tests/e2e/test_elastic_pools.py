@@ -158,7 +158,7 @@ def test_a_zone_without_capacity_is_skipped_for_the_next_one(cloud):
     until(lambda: site.world.live_instances)
     assert [machine.request.zone for machine in site.world.live_instances] == ["eu-central-1b"]
     events = json.loads(fleet.rmctl("events", "--for", "job/web/primary/app", "-o", "json").out)["items"]
-    departures = [event["message"] for event in events if event["message"].startswith("leaves ")]
+    departures = [event["message"] for event in events if event["message"].startswith("is leaving ")]
     assert (len(departures), len(launches(site))) == (1, 2), events
 
 
@@ -199,10 +199,10 @@ def test_a_gpu_job_is_rescheduled_if_its_instance_boots_without_a_gpu(cloud):
     without_gpu = boot(fleet, until(lambda: launches(site))[0])
     second = until(lambda: launched if len(launched := launches(site)) == 2 else [])[1]
     events = fleet.rmctl("events", "--for", "job/web/primary/app").out
-    assert f"leaves {without_gpu}: it has 0 gpu free, 1 needed" in events
+    assert f"is leaving {without_gpu}: it has 0 gpu free, 1 needed" in events
     backoffs = get(fleet, "pool/cloud")["status"]["tiers"][0]["backoff"]
     assert [(backoff["zone"], backoff["reason"]) for backoff in backoffs] == [
-        ("eu-central-1a", f"{without_gpu} came with 0 of the 1 gpus that the pool describes")
+        ("eu-central-1a", f"{without_gpu} reported 0 of the 1 GPUs that the pool declares")
     ]
     (fleet.directory / "gpus.json").write_text('[{"id": "GPU-7", "class": "gpu", "attributes": {"gpuModel": "T4"}}]')
     node = boot(fleet, second, "--devices", str(fleet.directory / "gpus.json"))
@@ -219,7 +219,7 @@ def test_a_type_with_overstated_capacity_is_not_launched_repeatedly(cloud):
     assert fleet.rmctl("apply", "-f", "-", stdin=overstated).code == 0
     for user_data in until(lambda: launched if len(launched := launches(site)) == 2 else []):
         boot(fleet, user_data)
-    reason = "m5.large declares 4 vCPU, its machine has 2"
+    reason = "m5.large declares 4 vCPU, but the instance has 2"
     for command in (("describe", "pool/cloud"), ("why", "web/primary/app"), ("why", "web/primary/log")):
         until(lambda command=command: reason in " ".join(fleet.rmctl(*command).out.split()))
     assert len(launches(site)) <= 3
@@ -231,7 +231,7 @@ def test_a_pool_reports_rejected_credentials_until_they_work_again(cloud):
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
     waited = fleet.rmctl("wait", "pool/cloud", "--for=condition=ProviderDegraded", "--timeout", "60s")
     assert waited.code == 0, waited.err
-    message = "aws is refusing the server's credentials: AuthFailure: simulated: CREDENTIALS"
+    message = "aws is rejecting the server's credentials: AuthFailure: simulated: CREDENTIALS"
     for command in ("get", "describe", "why"):
         assert message in " ".join(fleet.rmctl(command, "pool/cloud").out.split()), command
     labels = 'condition="ProviderDegraded",kind="pool",reason="BadCredentials",status="True"'

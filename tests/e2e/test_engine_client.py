@@ -97,7 +97,7 @@ def test_a_response_that_never_ends_times_out(tmp_path: Path, call: Callable[[En
     with (
         scripted(tmp_path / "s", ping(), Endless(OK, FRAME.pack(1, 1) + b"x")),
         Engine(tmp_path / "s", now=ticking(10)) as engine,
-        pytest.raises(EngineTimeout, match="has not answered in time"),
+        pytest.raises(EngineTimeout, match=r"request to .* timed out"),
     ):
         call(engine)
 
@@ -146,15 +146,15 @@ def test_the_output_of_a_process_has_no_deadline(
 
 
 @pytest.mark.parametrize(
-    ("newest", "oldest", "spoken"), [("1.41", None, "1.41"), ("1.52", "1.44", "1.45"), ("1.100", "1.60", "1.60")]
+    ("newest", "oldest", "negotiated"), [("1.41", None, "1.41"), ("1.52", "1.44", "1.45"), ("1.100", "1.60", "1.60")]
 )
 def test_the_api_version_is_capped_but_not_below_the_engines_minimum(
-    tmp_path: Path, newest: str, oldest: str | None, spoken: str
+    tmp_path: Path, newest: str, oldest: str | None, negotiated: str
 ):
     versions = [response({"MinAPIVersion": oldest})] if oldest else []
     with scripted(tmp_path / "s", ping(newest), *versions, response([])) as requests, Engine(tmp_path / "s") as engine:
         engine.list_images()
-    assert requests[-1].line == f"GET /v{spoken}/images/json?"
+    assert requests[-1].line == f"GET /v{negotiated}/images/json?"
 
 
 @pytest.mark.parametrize("report", [{"error": "disk full"}, {"errorDetail": {"message": "disk full"}}])

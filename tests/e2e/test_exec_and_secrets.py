@@ -81,9 +81,9 @@ def test_truncated_output_is_a_failure(vault: Vault) -> None:
     """A script must not mistake a partial dump for a complete one. The command's own exit code takes precedence."""
     result = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000")
     assert (result.code, len(result.out)) == (1, 512 * 1024)
-    assert result.err.startswith("rmctl: error: sh printed more than 512 KiB; the rest is missing\nhint: ")
+    assert result.err.startswith("rmctl: error: sh printed more than 512 KiB; the output was truncated\nhint: ")
     result = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000; exit 7")
-    assert (result.code, result.err) == (7, "rmctl: warning: sh printed more than 512 KiB; the rest is missing\n")
+    assert (result.code, result.err) == (7, "rmctl: warning: sh printed more than 512 KiB; the output was truncated\n")
 
 
 def test_a_command_that_times_out_is_killed_with_its_children(vault: Vault) -> None:
@@ -105,7 +105,7 @@ def test_a_command_dies_with_its_agent_and_the_client_reports_it(vault: Vault, t
         result = running.result()
     until(lambda: not any(alive(int(pid)) for pid in pids.read_text().split()))
     vault.agent = vault.fleet.restart_agent("mybox", "--capacity", "4")
-    message = "(AgentDisconnected) the agent of mybox disconnected before sh finished; it may have run in part"
+    message = "(AgentDisconnected) the agent on mybox disconnected before sh finished; it may have partially run"
     assert result == (1, "", f"rmctl: error: {message}\nhint: rmctl why node/mybox\n")
 
 
@@ -236,7 +236,7 @@ def test_a_job_with_a_missing_secret_is_rejected_with_the_key_name(vault: Vault)
 
 
 @pytest.mark.parametrize(
-    ("words", "stdin", "code", "line"),
+    ("args", "stdin", "code", "line"),
     [
         (("a", "b"), "", 2, "stdin: the value is empty"),
         (("a", "b"), "\n", 2, "stdin: the value is empty"),
@@ -245,14 +245,15 @@ def test_a_job_with_a_missing_secret_is_rejected_with_the_key_name(vault: Vault)
             ("A_b", "c"),
             "x",
             2,
-            'secret name "A_b": expected lower-case letters, digits and hyphens, with a letter or digit at both ends',
+            'secret name "A_b": expected lower-case letters, digits and hyphens, '
+            "starting and ending with a letter or digit",
         ),
         (("a", "../x"), "x", 2, 'key "../x": only letters, digits, hyphens, dots and underscores are allowed'),
         (("a",), "x", 2, "missing argument 'KEY'"),
     ],
 )
 def test_an_invalid_secret_is_rejected_without_echoing_its_value(
-    vault: Vault, words: tuple[str, ...], stdin: str, code: int, line: str
+    vault: Vault, args: tuple[str, ...], stdin: str, code: int, line: str
 ) -> None:
-    result = vault.rmctl("secret", "set", *words, stdin=stdin)
+    result = vault.rmctl("secret", "set", *args, stdin=stdin)
     assert (result.code, result.out, result.err.splitlines()[0]) == (code, "", f"rmctl: error: {line}")

@@ -109,12 +109,12 @@ def test_each_error_status_maps_to_an_effect_outcome(serving: ForgeServer, fault
 def test_a_secondary_rate_limit_defers_by_its_retry_after(serving: ForgeServer) -> None:
     """GitHub's secondary rate limit returns 403 even though the primary limit is not exhausted."""
     serving.forge.faults["merge"] = ["limited"]
-    assert call_client(serving, merge) == Deferred("the forge limits how often it is asked; again in 7 s", 7.0)
+    assert call_client(serving, merge) == Deferred("GitHub rate limit exceeded; retrying in 7 s", 7.0)
 
 
 def test_a_legacy_abuse_limit_is_deferred_and_not_rejected(serving: ForgeServer) -> None:
     serving.forge.faults["merge"] = ["abuse"]
-    assert call_client(serving, merge) == Deferred("the forge limits how often it is asked; again in 60 s", 60.0)
+    assert call_client(serving, merge) == Deferred("GitHub rate limit exceeded; retrying in 60 s", 60.0)
 
 
 def test_an_exhausted_rate_limit_defers_until_it_resets(serving: ForgeServer) -> None:
@@ -270,7 +270,7 @@ def test_a_pull_request_goes_from_red_checks_to_merged(serving: ForgeServer, fle
     assert applied.code == 0, applied.err
     assert [request["sha"] for request in serving.pull.merges] == [HEAD]
     described = fleet.rmctl("describe", "pull-request", "acme/site#12")
-    assert described.out.startswith(f"pull-request/acme/site#12 is merged as {serving.pull.merged[:12]}")
+    assert described.out.startswith(f"pull-request/acme/site#12 was merged as {serving.pull.merged[:12]}")
     assert "repair-pull-request" in described.out
     assert "EffectRecovered" in described.out
     assert re.search(
@@ -292,8 +292,8 @@ from rmctl import workflow
 
 
 @workflow("read-it")
-def read(ctx, given):
-    page = ctx.step("read", lambda: (Path(given["worktree"]) / "page.txt").read_text())
+def read(ctx, inputs):
+    page = ctx.step("read", lambda: (Path(inputs["worktree"]) / "page.txt").read_text())
     return {"approved": page == "mended"}
 """
 
@@ -314,7 +314,7 @@ def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving
         return fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=json.dumps(document))
 
     rejected = applied("broken")
-    assert "read-it rejected it: it gave no reason" in rejected.err + rejected.out
+    assert "read-it rejected it: no reason given" in rejected.err + rejected.out
     assert len(site.worktrees) == 1
     approved = applied("mended")
     assert approved.code == 0, approved.err

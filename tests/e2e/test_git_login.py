@@ -23,11 +23,11 @@ EXPECTED_AUTHORIZATION = "Basic " + base64.b64encode(b"x-access-token:sentinel-c
 class AuthenticatingHandler(SimpleHTTPRequestHandler):
     """Serves files to authenticated clients only."""
 
-    heard: list[str | None]
+    authorizations: list[str | None]
 
     def do_GET(self) -> None:
-        self.heard.append(self.headers.get("Authorization"))
-        if self.heard[-1] == EXPECTED_AUTHORIZATION:
+        self.authorizations.append(self.headers.get("Authorization"))
+        if self.authorizations[-1] == EXPECTED_AUTHORIZATION:
             super().do_GET()
             return
         self.send_response(401)
@@ -46,8 +46,8 @@ class GitServer:
         self.repository = Site(directory)
         self.head = self.repository.push(12, "first")
         git(self.repository.origin, "update-server-info")
-        self.heard: list[str | None] = []
-        handler = type("Heard", (AuthenticatingHandler,), {"heard": self.heard})
+        self.authorizations: list[str | None] = []
+        handler = type("RecordingHandler", (AuthenticatingHandler,), {"authorizations": self.authorizations})
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), partial(handler, directory=str(directory)))
         self.site = f"http://127.0.0.1:{self._server.server_port}"
         git(self.repository.clone, "remote", "set-url", "origin", f"{self.site}/origin.git")
@@ -75,7 +75,7 @@ def serving(tmp_path: Path) -> Iterator[GitServer]:
 def test_the_token_is_sent_to_the_forge_and_never_written_to_disk(serving: GitServer, tmp_path: Path) -> None:
     result = serving.fetch(Login(serving.site, "sentinel-credential"))
     assert isinstance(result, Applied), result
-    assert set(serving.heard) == {EXPECTED_AUTHORIZATION}
+    assert set(serving.authorizations) == {EXPECTED_AUTHORIZATION}
     written = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
     assert not any(
         word in text for text in written for word in (b"sentinel-credential", EXPECTED_AUTHORIZATION.encode())
@@ -87,11 +87,11 @@ def test_the_token_is_not_sent_to_other_hosts_and_git_does_not_prompt(serving: G
     result = serving.fetch(None if site is None else Login(site, "sentinel-credential"))
     assert isinstance(result, Rejected)
     assert (result.code, "terminal prompts disabled" in result.error) == ("CannotFetch", True)
-    assert set(serving.heard) == {None}
+    assert set(serving.authorizations) == {None}
 
 
 def test_the_login_overrides_a_token_in_the_clones_config(serving: GitServer) -> None:
     """The server would reject two Authorization headers."""
     git(serving.repository.clone, "config", f"http.{serving.site}/.extraHeader", "Authorization: Basic other")
     assert isinstance(serving.fetch(Login(serving.site, "sentinel-credential")), Applied)
-    assert set(serving.heard) == {EXPECTED_AUTHORIZATION}
+    assert set(serving.authorizations) == {EXPECTED_AUTHORIZATION}

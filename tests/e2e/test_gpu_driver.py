@@ -45,7 +45,7 @@ class GpuFleet:
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuFleet]:
+def gpu_fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuFleet]:
     directory = tmp_path_factory.mktemp("nvml")
     machine = Machine(directory, build(directory))
     machine.has(*GPUS, *LINKED)
@@ -63,40 +63,40 @@ def gpus(fleet: Fleet, node: str) -> list[str]:
 
 
 @pytest.mark.req("S11")
-def test_a_job_sees_only_its_assigned_gpus(house: GpuFleet, tmp_path: Path) -> None:
-    house.machine.has(*GPUS, *LINKED)
-    house.wait_for_health(2, "true")
+def test_a_job_sees_only_its_assigned_gpus(gpu_fleet: GpuFleet, tmp_path: Path) -> None:
+    gpu_fleet.machine.has(*GPUS, *LINKED)
+    gpu_fleet.wait_for_health(2, "true")
     path = tmp_path / "pair.yaml"
     path.write_text(JOB)
-    result = house.fleet.rmctl("apply", "-f", str(path), "--wait")
+    result = gpu_fleet.fleet.rmctl("apply", "-f", str(path), "--wait")
     assert result.code == 0, result.err
     assigned = ",".join(UUIDS[:2])
-    assert house.fleet.rmctl("logs", "pair/train").out == f"{assigned} {assigned}\n"
-    assert house.fleet.rmctl("delete", "bundle/pair").code == 0
+    assert gpu_fleet.fleet.rmctl("logs", "pair/train").out == f"{assigned} {assigned}\n"
+    assert gpu_fleet.fleet.rmctl("delete", "bundle/pair").code == 0
 
 
-def test_a_command_sees_only_its_requested_gpus_regardless_of_its_env(house: GpuFleet) -> None:
+def test_a_command_sees_only_its_requested_gpus_regardless_of_its_env(gpu_fleet: GpuFleet) -> None:
     show = ("--env", "CUDA_VISIBLE_DEVICES=0,1,2", "--", "sh", "-c", 'echo "$RM_DEVICES/${CUDA_VISIBLE_DEVICES-unset}"')
-    without = house.fleet.rmctl("run", "--node", "box", *show)
+    without = gpu_fleet.fleet.rmctl("run", "--node", "box", *show)
     assert without.out == "/\n"
     assert "env.CUDA_VISIBLE_DEVICES: ignored on nodes with GPUs" in without.err
-    with_gpu = house.fleet.rmctl("run", "--node", "box", "--gpus", "1", *show)
+    with_gpu = gpu_fleet.fleet.rmctl("run", "--node", "box", "--gpus", "1", *show)
     assert with_gpu.out in [f"{uuid}/{uuid}\n" for uuid in UUIDS]
 
 
-def test_a_lost_gpu_is_unhealthy_and_the_others_are_unaffected(house: GpuFleet) -> None:
-    house.machine.has(*GPUS, *LINKED, "lost 2")
-    house.wait_for_health(2, "false")
-    reported = json.loads(house.fleet.rmctl("get", "node/box", "-o", "json").out)["status"]["gpus"]
+def test_a_lost_gpu_is_unhealthy_and_the_others_are_unaffected(gpu_fleet: GpuFleet) -> None:
+    gpu_fleet.machine.has(*GPUS, *LINKED, "lost 2")
+    gpu_fleet.wait_for_health(2, "false")
+    reported = json.loads(gpu_fleet.fleet.rmctl("get", "node/box", "-o", "json").out)["status"]["gpus"]
     assert [(gpu["id"], gpu["healthy"]) for gpu in reported] == list(zip(UUIDS, (True, True, False), strict=True))
 
 
-def test_a_devices_file_overrides_discovery(house: GpuFleet, tmp_path: Path) -> None:
+def test_a_devices_file_overrides_discovery(gpu_fleet: GpuFleet, tmp_path: Path) -> None:
     path = tmp_path / "devices.json"
     path.write_text(json.dumps([{"id": "mine", "class": "gpu"}]))
-    house.fleet.agent("listed", "--capacity", "1", "--devices", str(path))
-    house.fleet.agent("bare", "--capacity", "1", "--no-gpus")
-    assert house.fleet.rmctl("wait", "node/listed", "node/bare").code == 0
-    result = house.fleet.rmctl("wait", "node/listed", "--for=jsonpath={.status.gpus[0].id}=mine")
+    gpu_fleet.fleet.agent("listed", "--capacity", "1", "--devices", str(path))
+    gpu_fleet.fleet.agent("bare", "--capacity", "1", "--no-gpus")
+    assert gpu_fleet.fleet.rmctl("wait", "node/listed", "node/bare").code == 0
+    result = gpu_fleet.fleet.rmctl("wait", "node/listed", "--for=jsonpath={.status.gpus[0].id}=mine")
     assert result.code == 0, result.err
-    assert (gpus(house.fleet, "listed"), gpus(house.fleet, "bare")) == (["mine"], [])
+    assert (gpus(gpu_fleet.fleet, "listed"), gpus(gpu_fleet.fleet, "bare")) == (["mine"], [])

@@ -22,7 +22,7 @@ spec:
       requirements:
         requiredCapacity: 0.1
         onRuntimeFailure: avoidSpare
-        {asks}
+        {requirements}
 """
 PAIR = 'devices: [{class: gpu, count: 2, selector: "gpuModel = H100, vramGiB >= 80", topology: nvlink-all}]'
 HALF = "requiredGpuCapacity: 0.5\n        requiredGpuModel: H100"
@@ -55,9 +55,9 @@ def fleet() -> Iterator[Fleet]:
         yield instance
 
 
-def apply(fleet: Fleet, directory: Path, name: str, asks: str, *flags: str):
+def apply(fleet: Fleet, directory: Path, name: str, requirements: str, *flags: str):
     path = directory / f"{name}.yaml"
-    path.write_text(JOB.format(name=name, asks=asks))
+    path.write_text(JOB.format(name=name, requirements=requirements))
     return fleet.rmctl("apply", "-f", str(path), *flags)
 
 
@@ -76,7 +76,7 @@ def test_a_job_gets_the_linked_gpus_and_their_ids(fleet: Fleet, tmp_path: Path) 
     waited = fleet.rmctl("wait", "job/other/primary/train", "--for=condition=Unschedulable")
     assert waited.code == 0, waited.err
     why = fleet.rmctl("why", "job/other/primary/train").out
-    assert "has no free set of 2 gpu joined by NVLink" in why
+    assert "has no free set of 2 gpu connected by NVLink" in why
     for name in ("pair", "other"):
         assert fleet.rmctl("delete", f"bundle/{name}").code == 0
 
@@ -112,7 +112,7 @@ def test_an_invalid_device_request_is_rejected_with_its_field(fleet: Fleet, tmp_
 @pytest.mark.req("F177")
 def test_a_plan_predicts_the_placement_and_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
     path = tmp_path / "asked.yaml"
-    path.write_text(JOB.format(name="asked", asks=PAIR))
+    path.write_text(JOB.format(name="asked", requirements=PAIR))
     claimed = get_field(fleet, "node/box", ".status.capacity")
     planned = fleet.rmctl("plan", "-f", str(path), "-o", "json")
     assert planned.code in (0, 1), planned.err

@@ -134,12 +134,12 @@ class Moves:
                 tasks.start_soon(self.send_and_record, responses, job, node, message, payload)
                 await self.wait_until_recorded(job, node, field, value)
                 await self.restart(node)
-        assert responses == [Unknown("the stream ended before the answer came")]
+        assert responses == [Unknown("the stream closed before a response arrived")]
 
     async def send_and_record(
-        self, answers: list[ApplyResult], job: StartJob, node: str, message: str, payload: str = ""
+        self, responses: list[ApplyResult], job: StartJob, node: str, message: str, payload: str = ""
     ) -> None:
-        answers.append(await self.send(job, node, message, payload))
+        responses.append(await self.send(job, node, message, payload))
 
     async def wait_until_recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
         """Wait until the agent has persisted this value."""
@@ -173,7 +173,7 @@ class Moves:
                 await self.wait_until_recorded(self.source, self.node, "paused_by", self.number)
                 await self.stop(target, node)
                 assert isinstance(await self.send(self.source, self.node, "resume"), Applied)
-        assert responses == [Rejected(f"move {self.number} of this job is over", "HANDOVER_MOVE_OVER")]
+        assert responses == [Rejected(f"move {self.number} of this job has already ended", "HANDOVER_MOVE_OVER")]
 
     def numbers(self) -> list[int]:
         return [int(line) for line in self.sink.read_text().split()]
@@ -279,7 +279,7 @@ async def test_a_stop_does_not_wait_for_a_pending_pause(world: World):
             tasks.start_soon(moves.send_and_record, responses, moves.source, moves.node, "pause")
             await moves.wait_until_recorded(moves.source, moves.node, "paused_by", 1)
             await moves.stop(moves.source, moves.node)
-    assert responses == [Rejected("the job exited before it had stopped its output", "HANDOVER_NOT_RUNNING")]
+    assert responses == [Rejected("the job exited before it paused its output", "HANDOVER_NOT_RUNNING")]
 
 
 async def test_job_sockets_work_with_a_long_data_directory_path(world: World):
@@ -305,6 +305,6 @@ async def test_pause_and_apply_are_rejected_for_an_instance_that_is_not_running(
     job = world.job(command=["true"])
     moves = Moves(world, job, world.directory / "numbers")
     responses = [await moves.send(job, "node-a", message, move=1) for message in ("pause", "apply", "resume")]
-    rejection = Rejected("this instance does not run on this node", "HANDOVER_NOT_RUNNING")
+    rejection = Rejected("this instance is not running on this node", "HANDOVER_NOT_RUNNING")
     assert responses[:2] == [rejection, rejection]
     assert isinstance(responses[2], Applied)

@@ -55,7 +55,7 @@ def test_command_arguments_are_not_interpreted_by_a_shell(fleet: Fleet) -> None:
 @pytest.mark.req("B62")
 def test_a_job_cannot_run_as_another_user(fleet: Fleet) -> None:
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document("root", command=["id"], runAs="root")))
-    assert (result.code, "runAs: jobs run as the user of their agent" in result.err) == (2, True)
+    assert (result.code, "runAs: jobs run as the agent's user" in result.err) == (2, True)
     assert fleet.rmctl("get", "bundle/root").code == 3
 
 
@@ -151,6 +151,6 @@ def test_the_final_output_survives_log_truncation(fleet: Fleet) -> None:
     logs = fleet.rmctl("logs", "chatty/main", "--previous")
     assert (logs.out, len(logs.err.splitlines())) == ("\\xff\\xfe\nthe end\n", 1)
     assert logs.err.startswith("attempt 1, ")
-    assert logs.err.endswith(" KiB more: --since 1h, --all\n")
+    assert logs.err.endswith(" KiB more available with --since 1h or --all\n")
     assert fleet.rmctl("logs", "chatty/main", "--previous", "--tail", "1").out == "the end\n"
     assert fleet.rmctl("delete", "bundle/chatty").code == 0

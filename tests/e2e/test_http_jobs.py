@@ -36,7 +36,7 @@ class Explained:
 
 
 def explain(_tx, _job):
-    refusal = "has 0 vcpu free, 1 needed"
+    refusal = "has 0 vCPU free, 1 needed"
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
     return Explained(f"no node fits: 1 node {refusal}", (("n", refusal),), (Suggestion("more", join),), join)
 
@@ -131,7 +131,7 @@ def test_apply_and_plan_list_the_running_jobs_that_a_change_terminates(served, p
 
 def test_an_apply_and_a_restart_warn_of_jobs_that_stay_stopped(served):
     path, restart = f"{JOBS}/ch-1.primary.web", {"spec": {"restartedAt": "2026-01-01T00:00:00Z"}}
-    stopped = "ch-1/primary/web is stopped: not started until `rmctl start ch-1/primary/web`"
+    stopped = "ch-1/primary/web is stopped until you run `rmctl start ch-1/primary/web`"
     assert "Warning" not in served.patch(path, {"spec": {"active": False}}).headers
     assert served.apply(a_document()).headers["Warning"] == f'299 - "bundle/ch-1: {stopped}"'
     assert served.patch(path, restart).headers["Warning"] == f'299 - "{stopped}"'
@@ -143,13 +143,13 @@ def test_why_suggests_start_for_a_stopped_job_that_is_still_running(served):
     settle(served, phase="running", node="n")
     served.patch(f"{JOBS}/ch-1.primary.web", {"spec": {"active": False}})
     why = served.get(f"{JOBS}/ch-1.primary.web/why")
-    assert "not started again until `rmctl start ch-1/primary/web`" in why["sentence"]
+    assert "will not restart until you run `rmctl start ch-1/primary/web`" in why["sentence"]
     assert why["next"] == ["rmctl start ch-1/primary/web"]
 
 
 def test_a_no_op_apply_of_a_failing_resource_reports_the_failure(served):
     """A stored spec can become invalid, which only a reconcile detects."""
-    failure = "cannot be reconciled, and is retried: Invalid: spec.channel: required"
+    failure = "failed to reconcile and will be retried: Invalid: spec.channel: required"
 
     def fail(tx):
         bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
@@ -180,7 +180,10 @@ def test_a_bundle_under_deletion_is_revived_by_a_changed_spec_only(served):
     deleted = served.client.delete(f"{API}/namespaces/default/bundles/ch-1").json()
     since = deleted["metadata"]["deletionTimestamp"]
     response = served.apply(a_document())
-    assert (response.status_code, response.json()["message"]) == (409, f'bundle "ch-1": is being deleted since {since}')
+    assert (response.status_code, response.json()["message"]) == (
+        409,
+        f'bundle "ch-1" is being deleted (since {since})',
+    )
     assert served.apply(a_document(spec=a_bundle(priority=1))).json()["items"][0]["outcome"] == "configured"
     bundle = served.get("namespaces/default/bundles/ch-1")
     assert ("deletionTimestamp" in bundle["metadata"], bundle["metadata"]["uid"]) == (False, deleted["metadata"]["uid"])
@@ -232,18 +235,22 @@ def test_logs_are_followed(served):
 
 
 def test_why_explains_an_unschedulable_job(served):
-    waiting = condition("Ready", False, "NoFit", "waits for a place")
-    unschedulable = condition("Unschedulable", True, "NoFit", "waits for a place")
+    waiting = condition("Ready", False, "NoFit", "is waiting for a node")
+    unschedulable = condition("Unschedulable", True, "NoFit", "is waiting for a node")
     settle(served, phase="pending", conditions=(waiting, unschedulable))
     why = served.get(f"{JOBS}/ch-1.primary.web/why")
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
-    assert why["sentence"] == "job/ch-1/primary/web waits for a place."
+    assert why["sentence"] == "job/ch-1/primary/web is waiting for a node."
     assert why["sections"][:3] == [
-        {"id": "planned", "title": "Planned just now", "rows": ["no node fits: 1 node has 0 vcpu free, 1 needed"]},
+        {
+            "id": "planned",
+            "title": "Current placement result",
+            "rows": ["no node fits: 1 node has 0 vCPU free, 1 needed"],
+        },
         {
             "id": "refused-nodes",
-            "title": "Why each node was refused",
-            "rows": [["n", "has 0 vcpu free, 1 needed"]],
+            "title": "Why each node was rejected",
+            "rows": [["n", "has 0 vCPU free, 1 needed"]],
         },
         {"id": "would-fit", "title": "Would fit if", "rows": [f"1. more: {join}"]},
     ]
@@ -268,17 +275,17 @@ def test_why_explains_a_crash_looping_job(served):
     sections = {section["title"]: section["rows"] for section in why["sections"]}
     assert why["sentence"] == "job/ch-1/primary/web keeps crashing: exit 3 after 2.5s"
     assert sections["Exits"] == [["2026-01-01T00:00:00Z", "attempt 1", "ran 2.5s", "node-a", "exit 3"]]
-    assert sections["Last output of attempt 1"] == ["| starting", "| boom"]
+    assert sections["Last output from attempt 1"] == ["| starting", "| boom"]
     assert [row[1:] for row in sections["Events (newest first)"]] == [["Warning", "JobUpdated", "exit 3"]]
 
 
 def test_why_a_bundle_is_not_ready_points_at_its_job(served):
-    waiting = condition("Ready", False, "NoFit", "waits for a place")
+    waiting = condition("Ready", False, "NoFit", "is waiting for a node")
     settle(served, phase="pending", conditions=(waiting,))
     why = served.get("namespaces/default/bundles/ch-1/why")
     assert why["sections"][0] == {
         "id": "children",
         "title": "Jobs",
-        "rows": [["job/ch-1/primary/web", "False", "NoFit", "waits for a place"]],
+        "rows": [["job/ch-1/primary/web", "False", "NoFit", "is waiting for a node"]],
     }
     assert why["next"] == ["rmctl why job/ch-1/primary/web"]

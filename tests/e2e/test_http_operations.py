@@ -89,11 +89,11 @@ def test_an_effect_claimed_by_a_worker_cannot_be_resolved(served: ApiServer) -> 
 
     assert served.store.write(claim) == 1
     response = post(served, "effects/resolve", {"id": effect_id, "absent": True, "reason": "no"})
-    assert (response.status_code, "a worker is working on it" in response.json()["message"]) == (409, True)
+    assert (response.status_code, "is being applied by a worker" in response.json()["message"]) == (409, True)
 
 
 @pytest.mark.parametrize(
-    ("body", "told"),
+    ("body", "message"),
     [
         ([], "expected an object, got a list"),
         ({"id": "x", "absent": True, "reason": "r"}, "id: expected UID:KEY"),
@@ -102,13 +102,13 @@ def test_an_effect_claimed_by_a_worker_cannot_be_resolved(served: ApiServer) -> 
         ({"id": "u:k", "absent": "yes", "reason": "r"}, "expected either adopt: REF or absent: true"),
         ({"id": "u:k", "adopt": "a\nb", "reason": "r"}, "adopt: expected 1 to 1024 printable characters"),
         ({"id": "u:k", "absent": True}, "reason: required"),
-        ({"id": "u:k", "absent": True, "reason": "r" * 1025}, "reason: at most 1024 characters"),
+        ({"id": "u:k", "absent": True, "reason": "r" * 1025}, "reason: must be at most 1024 characters"),
         ({"id": "u:k", "absent": True, "reason": "r", "more": 1}, "unknown field more"),
     ],
 )
-def test_a_resolve_request_is_strictly_validated(served: ApiServer, body: Any, told: str) -> None:
+def test_a_resolve_request_is_strictly_validated(served: ApiServer, body: Any, message: str) -> None:
     response = post(served, "effects/resolve", body)
-    assert (response.status_code, response.json()["message"].startswith(told)) == (400, True), response.json()
+    assert (response.status_code, response.json()["message"].startswith(message)) == (400, True), response.json()
 
 
 @pytest.mark.req("S3")
@@ -137,7 +137,7 @@ def test_a_forced_removal_skips_finalizers_deletes_children_and_lists_possible_l
     assert (the_effect(served)["state"], the_effect(served)["code"]) == ("rejected", "abandoned")
     findings = served.get("audit/capacity")["findings"]
     assert [finding["message"] for finding in findings] == [
-        f"job/ch-1/primary/encode runs as i1, pid 42, but its job does not exist (uid {uid})"
+        f"job/ch-1/primary/encode is running as i1, pid 42, but its job does not exist (uid {uid})"
     ]
     messages = audit_messages(served, **{"for": "job/ch-1/primary/encode"})
     assert any("removed by force: stuck" in message for message in messages)
@@ -201,13 +201,13 @@ EXEC_OUTCOMES: list[tuple[ApplyResult, int]] = [
 ]
 
 
-@pytest.mark.parametrize(("answer", "code"), EXEC_OUTCOMES)
-def test_each_exec_outcome_maps_to_a_status_code(answer: ApplyResult, code: int) -> None:
+@pytest.mark.parametrize(("outcome", "code"), EXEC_OUTCOMES)
+def test_each_exec_outcome_maps_to_a_status_code(outcome: ApplyResult, code: int) -> None:
     commands: list[tuple[str, ExecJob, float]] = []
 
     def run(node: str, command: ExecJob, seconds: float) -> ApplyResult:
         commands.append((node, command, seconds))
-        return answer
+        return outcome
 
     with serving(execute=run) as served:
         job = {"bundle": "b", "role": "primary", "index": 0, "jobName": "j", "pool": "local", "command": ["x"]}

@@ -157,7 +157,7 @@ def test_all_documents_are_checked_before_the_first_is_stored(served):
     response = served.apply(a_document(), broken, unknown_pool)
     assert causes(response) == [
         (1, "spec.replica", "unknown field spec.replica"),
-        (2, "spec.pool", 'no pool "nowhere"'),
+        (2, "spec.pool", 'pool "nowhere" not found'),
     ]
     assert latest_revision(served) == before
 
@@ -182,7 +182,7 @@ def test_a_duplicate_document_is_rejected(served):
 def test_a_required_field_that_no_template_supplies_is_rejected(served):
     response = served.apply(a_document(spec={"pool": "local", "jobs": [{"jobName": "encode", "requirements": {}}]}))
     assert set(causes(response)) == {
-        (0, "spec.jobs[0].command", 'required (no template "encode" gives one)'),
+        (0, "spec.jobs[0].command", 'required (not provided by template "encode")'),
     }
 
 
@@ -213,7 +213,7 @@ def test_create_update_and_preconditions(served):
     )
     other = {**updated, "metadata": {**updated["metadata"], "uid": "another"}}
     assert (
-        "has been deleted and created again (have uid another"
+        "has been deleted and recreated (have uid another"
         in rejection(served.client.put(f"{path}/ch-1", json=other), 409)["message"]
     )
     assert rejection(served.client.put(f"{path}/ch-2", json=a_document(name="ch-2")), 404)["message"] == (
@@ -227,8 +227,8 @@ def test_server_managed_fields_are_ignored_with_a_warning(served):
     response = served.client.post(f"{API}/namespaces/default/bundles", json={**document, "status": {"state": "broken"}})
     assert response.status_code == 201
     assert response.headers.get_list("warning") == [
-        '299 - "metadata.generation is set by the server; the value that was sent is ignored"',
-        '299 - "status is set by the server; the value that was sent is ignored"',
+        '299 - "metadata.generation is set by the server; the submitted value was ignored"',
+        '299 - "status is set by the server; the submitted value was ignored"',
         '299 - "metadata.uid is ignored when a resource is created"',
     ]
     created = response.json()
@@ -259,7 +259,7 @@ def test_an_apply_patch_creates_the_resource_and_requires_a_field_manager(served
     )
     headers = {"Content-Type": "application/apply-patch+yaml"}
     assert rejection(served.client.patch(path, content=text, headers=headers), 400)["message"] == (
-        "fieldManager: required to apply"
+        "fieldManager: required for an apply patch"
     )
     created = served.client.patch(path, content=text, headers=headers, params={"fieldManager": "flux"})
     assert (created.status_code, created.json()["spec"]["jobs"][0]["command"]) == (201, ["sleep", "9"])
@@ -287,7 +287,7 @@ def test_delete_honours_preconditions_and_dry_run(served):
     status = rejection(served.client.request("DELETE", path, json=wrong), 409)
     assert (
         status["message"]
-        == f'bundle "ch-1": has been deleted and created again (have uid another, now {created["metadata"]["uid"]})'
+        == f'bundle "ch-1": has been deleted and recreated (have uid another, now {created["metadata"]["uid"]})'
     )
     deleted = served.client.request("DELETE", path, json={"kind": "DeleteOptions", "dryRun": ["All"]})
     assert deleted.status_code == 200
@@ -304,7 +304,7 @@ def test_a_pool_in_use_is_not_deleted(served):
 
 def test_users_cannot_set_system_labels(served):
     response = served.apply(a_document(labels={"rmctl/bundle": "x"}))
-    assert causes(response) == [(0, "metadata.labels.rmctl/bundle", "labels that start with rmctl/ are the system's")]
+    assert causes(response) == [(0, "metadata.labels.rmctl/bundle", "the rmctl/ prefix is reserved for system labels")]
 
 
 def test_users_cannot_remove_system_labels(served):
@@ -315,7 +315,7 @@ def test_users_cannot_remove_system_labels(served):
     for labels in ({"rmctl/driver.process": None}, None):
         status = rejection(served.patch("nodes/n", {"metadata": {"labels": labels}}), 422)
         assert (
-            "metadata.labels.rmctl/driver.process: labels that start with rmctl/ are the system's" in status["message"]
+            "metadata.labels.rmctl/driver.process: the rmctl/ prefix is reserved for system labels" in status["message"]
         )
     assert served.patch("nodes/n", {"metadata": {"labels": {"a": None}}}).status_code == 200
     assert served.get("nodes/n")["metadata"]["labels"] == system_labels
@@ -324,7 +324,7 @@ def test_users_cannot_remove_system_labels(served):
 def test_a_job_can_only_be_created_by_its_bundle(served):
     document = a_document("job", "ch-1/primary/web", {})
     status = rejection(served.apply(document), 403)
-    assert status["message"] == 'job "ch-1/primary/web": jobs are created by bundle/ch-1 only'
+    assert status["message"] == 'job "ch-1/primary/web": jobs can only be created by bundle/ch-1'
 
 
 @pytest.mark.req("B17")
@@ -391,11 +391,11 @@ def test_lists_support_selectors_and_pagination(served):
 @pytest.mark.parametrize(
     ("query", "message"),
     [
-        ({"limit": "-1"}, 'limit: expected a whole number, got "-1"'),
-        ({"limit": "1000000000"}, "limit: at most 10000"),
-        ({"continue": "garbage"}, "continue: the token does not belong to this list"),
-        ({"resourceVersion": "abc"}, 'resourceVersion: expected a whole number, got "abc"'),
-        ({"resourceVersion": "0x10"}, 'resourceVersion: expected a whole number, got "0x10"'),
+        ({"limit": "-1"}, 'limit: expected a non-negative integer, got "-1"'),
+        ({"limit": "1000000000"}, "limit: must be at most 10000"),
+        ({"continue": "garbage"}, "continue: the token is not valid for this query"),
+        ({"resourceVersion": "abc"}, 'resourceVersion: expected a non-negative integer, got "abc"'),
+        ({"resourceVersion": "0x10"}, 'resourceVersion: expected a non-negative integer, got "0x10"'),
         ({"labelSelector": "env in ("}, "selector: column 9: expected ')'"),
         ({"fieldSelector": "spec.pool=x"}, None),
         ({"dryRun": "Some"}, None),
@@ -416,7 +416,7 @@ def test_a_continue_token_from_another_list_is_rejected(served):
     served.apply(*(a_document(name=f"ch-{number}") for number in range(3)))
     token = served.get("bundles", limit=1)["metadata"]["continue"]
     response = served.client.get(f"{API}/jobs", params={"continue": token})
-    assert rejection(response, 400)["message"] == "continue: the token does not belong to this list"
+    assert rejection(response, 400)["message"] == "continue: the token is not valid for this query"
 
 
 @pytest.mark.req("B34")
@@ -425,7 +425,7 @@ def test_paths_are_not_decoded_or_normalized(served):
     for path in ("bundles/ch%2d1", "bundles/a%2fb", "bundles/..%2f..%2fetc", "nothing/x"):
         rejection(served.client.get(f"{API}/namespaces/default/{path}"), 404)
     assert rejection(served.client.put(f"{API}/bundles"), 405)["reason"] == "MethodNotAllowed"
-    assert rejection(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path: /nowhere"
+    assert rejection(served.client.get("/nowhere"), 404)["message"] == "path not found: /nowhere"
 
 
 def test_tables_warn_about_bundles_queued_in_a_large_apply() -> None:
@@ -441,7 +441,7 @@ def test_tables_warn_about_bundles_queued_in_a_large_apply() -> None:
         served.apply(*(a_document(name=f"b{number}") for number in range(40)))
         assert "`rmctl reconcile bundle/NAME`" in warning("bundles") == warning("namespaces/default/jobs")
         assert warning("bundles/b39") == (
-            '299 - "bundle/b39 waits for its turn in a large apply, with 8 bundles left to begin; '
-            '`rmctl reconcile bundle/b39` lets it begin at once"'
+            '299 - "bundle/b39 is queued in a large apply, with 8 bundles still to start; '
+            'run `rmctl reconcile bundle/b39` to start it now"'
         )
         assert {*map(warning, ("bundles/b0", "namespaces/other/bundles", "pools")), warning("bundles", {})} == {""}

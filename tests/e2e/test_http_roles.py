@@ -144,25 +144,25 @@ def test_a_denial_names_the_verb_and_the_role_and_is_audited(served):
     assert (response.status_code, response.json()["reason"], response.json()["message"]) == (
         403,
         "Forbidden",
-        'viewer "a-viewer" may not delete bundles: this requires the role operator',
+        'viewer "a-viewer" may not delete bundles: this requires the operator role',
     )
     call(served, viewer, "POST", f"{API}/batch", json={"documents": [a_document()]})
     assert audited_denials(served) == [
-        'refused: viewer "a-viewer" may not apply: this requires the role operator',
-        'refused: viewer "a-viewer" may not delete bundles: this requires the role operator',
+        'refused: viewer "a-viewer" may not apply: this requires the operator role',
+        'refused: viewer "a-viewer" may not delete bundles: this requires the operator role',
     ]
 
 
 @pytest.mark.parametrize(
-    ("path", "words"),
+    ("path", "action"),
     [
         ("jobs/ch-1.primary.encode/exec", "run commands in jobs"),
         ("bundles/ch-1/removal", "force the removal of bundles"),
     ],
 )
-def test_a_denial_describes_the_subresource_action(served, path, words):
+def test_a_denial_describes_the_subresource_action(served, path, action):
     response = call(served, issue_token(served.store, "viewer"), "POST", f"{API}/namespaces/default/{path}", json={})
-    assert response.json()["message"] == f'viewer "a-viewer" may not {words}: this requires the role admin'
+    assert response.json()["message"] == f'viewer "a-viewer" may not {action}: this requires the admin role'
 
 
 def test_an_operator_cannot_issue_tokens(served):
@@ -170,7 +170,7 @@ def test_an_operator_cannot_issue_tokens(served):
     response = call(served, operator, "POST", f"{API}/tokens/users", json={"name": "me", "role": "admin"})
     assert (response.status_code, response.json()["message"]) == (
         403,
-        'operator "a-operator" may not issue tokens: this requires the role admin',
+        'operator "a-operator" may not issue tokens: this requires the admin role',
     )
 
 
@@ -182,7 +182,7 @@ def test_unauthenticated_requests_are_aggregated_in_the_audit_log(served):
         event = next(line["object"] for line in lines if line["object"]["severity"] == "Warning")
     assert (event["type"], event["message"], event["payload"]) == (
         "AuditAppended",
-        "refused: no valid token",
+        "rejected: no valid token",
         {"calls": 3},
     )
 
@@ -261,11 +261,11 @@ def test_an_idle_watch_ends_too_when_its_token_is_revoked():
         ({"name": "ana", "role": "agent"}, 'role: "agent" is not one of viewer, operator, admin'),
         (
             {"name": "A b", "role": "viewer"},
-            "name: expected lower-case letters, digits and hyphens, with a letter or digit at both ends",
+            "name: expected lower-case letters, digits and hyphens, starting and ending with a letter or digit",
         ),
         (
             {"name": "ana", "role": "viewer", "ttlSeconds": -1},
-            "ttlSeconds: expected a number above 0 and up to 316224000",
+            "ttlSeconds: expected a number greater than 0 and at most 316224000",
         ),
         ({"name": "ana", "role": "viewer", "x": 1}, "unknown field x"),
     ],

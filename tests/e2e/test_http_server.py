@@ -242,7 +242,10 @@ def test_core_nodes_are_watched(served, accept, kind):
 
 def test_services_cannot_be_watched(served):
     response = served.client.get("/api/v1/services", params={"watch": "1"})
-    assert (response.status_code, response.json()["message"]) == (405, "services cannot be watched: there are none")
+    assert (response.status_code, response.json()["message"]) == (
+        405,
+        "services cannot be watched: rmctl has no services",
+    )
 
 
 def test_listing_pods_fails_so_that_kubectl_drain_cannot_report_success(served):
@@ -302,11 +305,15 @@ def test_a_join_token_response_reports_whether_the_node_exists(served):
         (
             {"node": "A b"},
             "node",
-            "expected lower-case letters, digits and hyphens, with a letter or digit at both ends",
+            "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit",
         ),
-        ({"node": "a", "pool": "nowhere"}, "pool", 'no pool "nowhere"'),
-        ({"node": "a", "ttlSeconds": 0}, "ttlSeconds", "expected a number above 0 and up to 604800"),
-        ({"node": "a", "labels": {"rmctl/x": "y"}}, "labels.rmctl/x", "labels that start with rmctl/ are the system's"),
+        ({"node": "a", "pool": "nowhere"}, "pool", 'pool "nowhere" not found'),
+        ({"node": "a", "ttlSeconds": 0}, "ttlSeconds", "expected a number greater than 0 and at most 604800"),
+        (
+            {"node": "a", "labels": {"rmctl/x": "y"}},
+            "labels.rmctl/x",
+            "the rmctl/ prefix is reserved for system labels",
+        ),
     ],
 )
 def test_invalid_join_token_requests_are_rejected(served, body, field, message):
@@ -413,17 +420,17 @@ def test_a_plan_stores_nothing(served):
 @pytest.mark.parametrize(
     ("content", "code", "message"),
     [
-        (b'{"documents": [NaN]}', 400, "1:16: documents[0]: NaN is not JSON"),
+        (b'{"documents": [NaN]}', 400, "1:16: documents[0]: NaN is not valid JSON"),
         (b'{"documents": [], "documents": []}', 400, '1:19: documents: duplicate key "documents"'),
-        (b"[" * 100_000, 400, "1:65: nesting deeper than 64"),
-        (b"\xff", 400, "not UTF-8 at byte 0"),
+        (b"[" * 100_000, 400, "1:65: nested more than 64 levels deep"),
+        (b"\xff", 400, "invalid UTF-8 at byte 0"),
         (b"[]", 400, "expected an object with documents, got a list"),
         (b'{"documents": []}', 400, "documents: expected a non-empty list of objects"),
         (b'{"documents": [1]}', 422, "expected an object, got 1"),
         (
             b'{"documents": [{}], "x": 1}',
             400,
-            "unknown field x; a batch has documents, fieldManager, force, dryRun, project, undoOnFailure",
+            "unknown field x; valid fields: documents, fieldManager, force, dryRun, project, undoOnFailure",
         ),
     ],
 )

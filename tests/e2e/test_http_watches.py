@@ -98,7 +98,7 @@ def test_a_future_revision_forces_a_relist(served, path, query):
     """Informers relist only after a 410. They send a future revision after an older database has been restored."""
     response = served.client.get(path, params={**query, "resourceVersion": "999999"})
     assert (response.status_code, response.json()["reason"]) == (410, "Expired")
-    assert response.json()["message"].startswith("the resource version 999999 is newer than the newest one, ")
+    assert response.json()["message"].startswith("the resource version 999999 is ahead of the latest version (")
 
 
 @pytest.mark.parametrize("path", [f"{API}/events", "/api/v1/events"])

@@ -36,7 +36,7 @@ metadata: {name: slow}
 spec:
   tiers: [{name: local, kind: local-servers, scaleOut: fixed}]
 """
-REASON = "sleeps: did not answer within 1s, and is not called for 1m"
+REASON = "sleeps: did not respond within 1s and is suspended for 1m"
 
 
 @pytest.fixture
@@ -90,8 +90,8 @@ def test_a_hung_filter_rejects_its_nodes_while_other_jobs_are_placed(fleet: Flee
     output = ""
     while REASON not in output:
         output = fleet.rmctl("get", "bundle/stuck", "job/stuck.primary.main", "-o", "json").out
-    assert f"no node fits: 1 node is refused by {REASON}" in output
-    assert f"1 node is refused by {REASON}" in fleet.rmctl("why", "job/stuck.primary.main").out
+    assert f"no node fits: 1 node is rejected by {REASON}" in output
+    assert f"1 node is rejected by {REASON}" in fleet.rmctl("why", "job/stuck.primary.main").out
     wait_for_exit(child)  # the hung worker has been replaced
     assert fleet.rmctl("delete", "bundle/news").code == 0
 

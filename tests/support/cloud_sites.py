@@ -135,7 +135,7 @@ class Site(ABC):
         self.reservations: dict[str, Reservation] = {}
 
     @abstractmethod
-    def create(self, order: LaunchCall) -> str:
+    def create(self, launch: LaunchCall) -> str:
         """Create the instance for a launch, and return its ID."""
 
     def destroy(self, machine: str) -> None:
@@ -343,19 +343,19 @@ class Ec2(Site):
         }
         return f"<item>{''.join(f'<{key}>{value}</{key}>' for key, value in fields.items())}</item>"
 
-    def create(self, order: LaunchCall) -> str:
-        request = order[1]
+    def create(self, launch: LaunchCall) -> str:
+        request = launch[1]
         reservation = self._targeted(request)
         if reservation is not None:
             # EC2 documents no code for an inactive or mismatched reservation, so this is the least helpful one.
             matches = request.instance_type == reservation.instance_type and request.zone in (None, reservation.zone)
             require(matches and not reservation.expired, "InvalidParameterValue", "The reservation cannot be used.")
             require(reservation.used < reservation.count, "ReservationCapacityExceeded", "The reservation is full.")
-        reply = self._forward(*self._sent[order[0]])
+        reply = self._forward(*self._sent[launch[0]])
         if reply.status != 200:
             raise MotoError(reply)
         machine = re.findall(rb"<instanceId>(.+?)</instanceId>", reply.body)[0].decode()
-        self._sent[machine] = self._sent[order[0]]
+        self._sent[machine] = self._sent[launch[0]]
         return machine
 
     def destroy(self, machine: str) -> None:
@@ -490,8 +490,8 @@ class OciSite(Site):
     def bad_request(self, error: BadRequest) -> Reply:
         return oci_error(400, error.code, str(error))
 
-    def create(self, order: LaunchCall) -> str:
-        request = order[1]
+    def create(self, launch: LaunchCall) -> str:
+        request = launch[1]
         name = json.loads(request.user_data).get("capacityReservationId")
         if name:
             reservation = self.reservations.get(name)
