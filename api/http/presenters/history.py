@@ -24,7 +24,7 @@ def steps(tx: Tx, job: Job) -> tuple[Row, ...]:
     decision = _decision(tx, job)
     timeline = _request(tx, job, before=decision.last_at if decision else tx.now)
     if decision is not None:
-        timeline.append((decision.last_at, f"placed on {decision.message}"))
+        timeline.append((decision.last_at, decision.message))
     start = _start(tx, job)
     if start is not None:
         timeline.append((start.created_at, f"{start.kind} recorded as {start.key}"))
