@@ -269,7 +269,7 @@ async def test_a_start_that_exceeds_the_nodes_capacity_is_rejected(world: World)
         await world.send(world.job(requirements={"requiredCapacity": 3}, command=["sleep", "100"])), Applied
     )
     response = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
-    assert response == Rejected("1 of 1.5 vCPU free", "JOB_REJECTED_NO_CAPACITY")
+    assert response == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
 
 
 @pytest.mark.parametrize(

@@ -98,8 +98,12 @@ async def test_a_job_that_never_becomes_ready_is_stopped_with_a_reason_after_the
     job = world.job(command=["sleep", "1000"], readiness=probe)
     await world.send(job)
     ended = await world.state(job, "exited")
-    assert (ended.reason, ended.signal, ended.ready_at) == ("not ready within 0.5 s: false exited with 1", 15, None)
-    assert ended.not_ready_detail == "false exited with 1"
+    assert (ended.reason, ended.signal, ended.ready_at) == (
+        "not ready within 0.5 s: false exited with code 1",
+        15,
+        None,
+    )
+    assert ended.not_ready_detail == "false exited with code 1"
     assert ended.cause == "probeFailed"
 
 
@@ -110,4 +114,4 @@ async def test_a_job_that_fails_its_liveness_probe_is_stopped(world: World):
     await world.send(job)
     await world.state(job, "ready")
     (world.work(job) / "stuck").touch()
-    assert (await world.state(job, "exited")).reason == "no longer alive: test exited with 1"
+    assert (await world.state(job, "exited")).reason == "no longer alive: test exited with code 1"

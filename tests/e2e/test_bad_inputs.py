@@ -208,7 +208,7 @@ def test_a_malformed_agent_stream_is_rejected(fleet: Fleet, data: bytes, code: g
     ("name", "data", "line"),
     [
         ("bom.json", b"\xef\xbb\xbf{}", "bom.json:1:1: apiVersion: required"),
-        ("wide.json", '{"kind":"bundle"}'.encode("utf-16"), "invalid UTF-8"),
+        ("wide.json", '{"kind":"bundle"}'.encode("utf-16"), "not UTF-8"),
         ("bytes.json", b'{"metadata":{"name":"\xff\xfe"}}', "invalid UTF-8 at byte 21"),
         ("bomb.yaml", b"a: &a [x,x]\nb: &b [*a,*a]\nc: [*b,*b]\n", "aliases are not allowed"),
         ("deep.yaml", b"[" * 3000, "nested more than 64 levels deep"),
@@ -236,8 +236,10 @@ FIELDS: list[tuple[str, object, str]] = [
         (
             "metadata.name",
             name,
-            "metadata.name: expected lower-case letters, digits and hyphens, "
-            "starting and ending with a letter or digit",
+            (
+                "metadata.name: expected lower-case letters, digits and hyphens, "
+                "starting and ending with a letter or digit"
+            ),
         )
         for name in ("Job_A", "-a", "a-", "a..b", "a b", NUL, "\uff41\uff42\uff43", "j\u043eb", "a\u00b2", "\u0663")
     ),
@@ -252,13 +254,13 @@ FIELDS: list[tuple[str, object, str]] = [
     ("kind", "bundel", 'kind: unknown kind "bundel" (did you mean bundle?)'),
     ("apiVersion", "rmctl/v9", "apiVersion"),
     ("spec.replica", 2, "unknown field spec.replica"),
-    ("spec.priority", True, "spec.priority: expected an integer, got a boolean"),
+    ("spec.priority", True, "spec.priority: expected an integer, got boolean"),
     ("spec.priority", 1.5, "spec.priority: expected an integer, got 1.5"),
     ("spec.priority", 100.5, "spec.priority: expected an integer, got 100.5"),
-    ("spec.priority", "3", "spec.priority: expected an integer, got a string"),
+    ("spec.priority", "3", "spec.priority: expected an integer, got string"),
     ("spec.priority", -1001, "spec.priority: must be >= -1000"),
     ("spec.priority", 1_000_000, "spec.priority: must be <= 1000"),
-    ("spec.jobs", [{**JOB, "jobName": f"j{n}"} for n in range(65)], "spec.jobs: must have at most 64"),
+    ("spec.jobs", [{**JOB, "jobName": f"j{n}"} for n in range(65)], "spec.jobs: length must be at most 64"),
     ("job.command", [], "spec.jobs[0].command: expected a non-empty list of strings"),
     ("job.command", "ls -la", "spec.jobs[0].command: expected a list, got a string"),
     ("job.command", [""], "spec.jobs[0].command: expected a non-empty list of strings"),
@@ -286,17 +288,17 @@ FIELDS: list[tuple[str, object, str]] = [
     ("requirements.requiredCapacity", -1, "requiredCapacity: must be > 0"),
     ("requirements.requiredCapacity", 0.0000001, "requiredCapacity: must have at most three decimal places"),
     ("requirements.requiredCapacity", 1e30, "requiredCapacity: must be <= 100000"),
-    ("requirements.requiredCapacity", "2 cores", "requiredCapacity: expected a number, got a string"),
+    ("requirements.requiredCapacity", "2 cores", "requiredCapacity: expected a number, got string"),
     *(
-        ("requirements.requiredMemoryMiB", amount, "requiredMemoryMiB: expected an integer, got a string")
+        ("requirements.requiredMemoryMiB", amount, "requiredMemoryMiB: expected an integer, got string")
         for amount in ("1.5.Gi", "10XB", "9e99Gi", "-1Mi")
     ),
     ("requirements.maxRestartsPerHour", -1, "maxRestartsPerHour: must be >= 0"),
     ("requirements.maxRestartsPerHour", 10**18, "maxRestartsPerHour: must be <= "),
-    ("job.stopGraceSeconds", "5", "stopGraceSeconds: expected a number, got a string"),
+    ("job.stopGraceSeconds", "5", "stopGraceSeconds: expected a number, got string"),
     ("job.readiness", {"tcp": 80, "periodSeconds": 0}, "readiness.periodSeconds: must be > 0"),
-    ("job.coLocateWith", ["web"], "spec.jobs[0].coLocateWith: web → web"),
-    ("job.separateFrom", ["web"], "spec.jobs[0].separateFrom: web → web"),
+    ("job.coLocateWith", ["web"], 'spec.jobs[0].coLocateWith: "web" cannot be co-located with itself'),
+    ("job.separateFrom", ["web"], 'spec.jobs[0].separateFrom: "web" cannot be separated from itself'),
     ("spec.pool", "nosuch", 'spec.pool: pool "nosuch" not found'),
     ("job.schedule", {"cron": "61 * * * *"}, 'schedule.cron: "61 * * * *" is not a valid cron schedule'),
     *(
@@ -402,7 +404,7 @@ def test_one_invalid_document_rejects_the_whole_batch(
 @pytest.mark.parametrize(
     ("spec", "line"),
     [
-        ({"tiers": []}, "spec.tiers: at least 1 needed"),
+        ({"tiers": []}, "spec.tiers: length must be at least 1"),
         (
             {"tiers": [{"name": "a", "kind": "local-servers", "scaleOut": "fixed"}] * 2},
             'spec.tiers[1].name: duplicate tier name "a"',
@@ -471,7 +473,7 @@ def test_contradictory_placement_rules_are_reported_with_their_cycle(fleet: Flee
         (("get", "bundles", "-l", "vram > abc"), 2, "selector: column 8: > takes exactly one number"),
         (("get", "bundles", "-l", ",".join(f"k{n}" for n in range(33))), 2, "at most 32 expressions"),
         (("get", "bundles", "--field-selector", "spec.pool=x"), 2, 'cannot select by field "spec.pool"'),
-        (("get", "pools", "--server", "unix:/" + "x" * 120), 2, "socket path is 121 bytes; the limit is 107"),
+        (("get", "pools", "--server", "unix:/" + "x" * 120), 2, "socket path is 121 bytes, limit is 107"),
         (("get", "pools", "--server", "host:99999"), 2, '"host:99999" is not unix:PATH'),
         (("get", "pools", "--server", ":"), 2, '":" is not unix:PATH'),
         (("get", "pools", "--server", "unix:/nosuch.sock"), 4, "cannot reach the server at unix:/nosuch.sock"),

@@ -98,7 +98,7 @@ def test_why_shows_the_history_and_placement_of_a_running_job(fleet: Fleet, tick
     output = fleet.rmctl("why", "tick/clock").out
     timeline = output.partition("Startup timeline\n")[2].partition("\nWhy this node\n")[0].splitlines()
     entries = [line.split(maxsplit=1)[1] for line in timeline]
-    assert entries[1].startswith("placed on mybox of 1 node, tier local")
+    assert entries[1].startswith("assigned to mybox (out of 1 node), tier local")
     assert [entry.partition(" ")[0] for entry in entries[2:]] == ["StartJob", "applied", "ready"]
     assert "generation" in entries[0]
     assert "mybox  chosen  the only node that fits" in output.partition("Why this node\n")[2]
@@ -116,7 +116,7 @@ def test_an_unschedulable_job_waits_and_reports_why(fleet: Fleet) -> None:
     big = TICK.replace("tick", "big").replace("requiredCapacity: 0.5", "requiredCapacity: 6")
     plan = fleet.rmctl("plan", "-f", "-", stdin=big)
     assert plan.code == 6
-    assert "job/big/primary/clock  waits" in plan.out
+    assert "job/big/primary/clock  pending" in plan.out
     assert fleet.rmctl("apply", "-f", "-", stdin=big).code == 0
     job = "job/big/primary/clock"
     assert fleet.rmctl("wait", job, "--for=condition=Unschedulable").code == 0
@@ -135,8 +135,8 @@ def test_a_plan_shows_unchanged_restarted_and_unschedulable_jobs(fleet: Fleet, t
     def planned(manifest: str) -> list[list[str]]:
         return [line.split() for line in fleet.rmctl("plan", "-f", "-", stdin=manifest).out.splitlines()[-2:]]
 
-    completed = ["job/tick/primary/spare", "completed", "stays"]
-    assert planned(done) == [[CLOCK, "on", "mybox", "stays"], completed]
+    completed = ["job/tick/primary/spare", "completed", "unchanged"]
+    assert planned(done) == [[CLOCK, "on", "mybox", "unchanged"], completed]
     larger = done.replace("requiredCapacity: 0.5", "requiredCapacity: 3.9")
     assert planned(larger) == [[CLOCK, "→", "mybox", "restarts,", "tier", "local"], completed]
     assert fleet.rmctl("plan", "-f", "-", stdin=larger.replace("3.9", "4.5")).code == 6
@@ -188,7 +188,10 @@ def test_an_invalid_file_is_rejected_with_its_line_number_and_not_stored(
 def test_one_invalid_document_rejects_the_whole_file(fleet: Fleet) -> None:
     two = f"{TICK}---\nkind: pool\napiVersion: rmctl/v1\nmetadata: {{name: x}}\nspec: {{tiers: []}}\n"
     result = fleet.rmctl("apply", "-f", "-", stdin=two)
-    assert (result.code, result.err.splitlines()[0]) == (2, "rmctl: error: stdin:18:8: spec.tiers: at least 1 needed")
+    assert (result.code, result.err.splitlines()[0]) == (
+        2,
+        "rmctl: error: stdin:18:8: spec.tiers: length must be at least 1",
+    )
     assert fleet.rmctl("get", "bundles").err == "no bundles in project default\n"
 
 

@@ -106,8 +106,8 @@ def test_a_running_job_shows_the_launch_that_it_is_waiting_for(fleet: ElasticFle
     if refused:
         assert "InsufficientInstanceCapacity" in shown[BACKOFFS][0][-1]
     else:
-        assert shown["Machine"][0][-1].startswith("aws m5.xlarge" if cause == "update" else "aws m5.large")
-        assert [row[1] for row in shown["Machine"]] == ["ordered", "launched", "connected"]
+        assert shown["Cloud instance"][0][-1].startswith("aws m5.xlarge" if cause == "update" else "aws m5.large")
+        assert [row[1] for row in shown["Cloud instance"]] == ["requested", "launched", "connected"]
         assert shown["If it does not join"][0] == "its jobs will be rescheduled in 9m58s"
 
 
@@ -130,7 +130,7 @@ def test_an_abandoned_launch_is_not_counted_as_capacity(fleet: ElasticFleet) -> 
     assert detail == fleet.condition(f"node/{abandoned.name}")[1]
     assert detail.startswith("its launch was abandoned: aws did not accept the launch within 15s: ")
     assert fleet.condition(POOL)[1].startswith(
-        "0 nodes, 0 of 0 vCPU claimed, 1 job is waiting, 1 abandoned launch; "
+        "0 nodes, 0 of 0 vCPU claimed, 1 job waiting, 1 abandoned launch; "
         "aws is not responding: cannot check whether the launch succeeded: "
     )
     assert fleet.get(POOL).status.tiers[0].prospective == 0

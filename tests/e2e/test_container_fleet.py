@@ -117,7 +117,7 @@ def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: ContainerFleet, 
     assert shop.status("pid") == pid
     site.push_shell(f"{site.registry}/shell:2")
     planned = shop.fleet.rmctl("plan", "-f", "-", stdin=manifest.replace("shell:1", "shell:2"))
-    assert f"→ docked  pulls {site.registry}/shell:2 and will then restart" in planned.out
+    assert f"→ docked  pulls {site.registry}/shell:2, then restarts" in planned.out
     assert shop.apply(manifest.replace("shell:1", "shell:2")).code == 0
     assert shop.status("pid") != pid
 

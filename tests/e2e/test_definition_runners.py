@@ -140,7 +140,7 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(
 
 
 HOSTILE = {
-    "exits during a reconcile": ("os._exit(7)", "the runner exited with 7"),
+    "exits during a reconcile": ("os._exit(7)", "the runner exited with code 7"),
     "calls sys.exit": ("sys.exit(3)", "the definition called sys.exit(3)"),
     "kills itself": ("os.kill(os.getpid(), signal.SIGKILL)", "the runner was killed by signal 9"),
     "raises": ("raise RuntimeError('no')", "RuntimeError: no (bad.resource_manager.py:"),
@@ -269,7 +269,7 @@ def test_definition_output_is_drained_and_only_its_tail_is_retained(harness: Hos
     )
     harness.enqueue(ref)
     harness.run()
-    assert harness.events(ref)[0] == "ReconcileFailed: the runner exited with 1: last words"
+    assert harness.events(ref)[0] == "ReconcileFailed: the runner exited with code 1: last words"
 
 
 @pytest.mark.req("T49")
@@ -418,7 +418,7 @@ def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
             )
             until(harness.run)
         assert any("ValueError: ***" in event for event in harness.events(ref))
-        assert any("the runner exited with 1: ***" in event for event in harness.events(ref))
+        assert any("the runner exited with code 1: ***" in event for event in harness.events(ref))
     files = [path for path in (tmp_path / "data").rglob("*") if path.is_file()]
     assert files
     assert not [path for path in files if b"sentinel" in path.read_bytes()]

@@ -108,7 +108,7 @@ def test_a_provider_credential_is_never_shown_or_stored(fleet: Fleet, tmp_path: 
         put(fleet, "leak", mode, {"mode": mode, "pw": PASSWORD}) for mode in ("settle", "raise", "die", "refuse")
     ]
     assert [code for code, _ in outputs] == [0, 0, 0, 0, 2]
-    expected = {"settle": "efficient ***", "raise": "ValueError: ***", "die": "exited with 3"}
+    expected = {"settle": "efficient ***", "raise": "ValueError: ***", "die": "exited with code 3"}
     until(
         lambda: all(message in fleet.rmctl("events", "--for", f"leak/{name}").out for name, message in expected.items())
     )

@@ -43,7 +43,7 @@ def test_a_subnet_is_held_until_its_demo_ends(tmp_path: Path) -> None:
 def test_a_port_in_use_is_reported(tmp_path: Path) -> None:
     with (
         socket.create_server(("127.0.243.12", 8301)),
-        pytest.raises(CliError, match=r"^127\.0\.243\.12:8301, .*: Address already in use$"),
+        pytest.raises(CliError, match=r"^cannot bind 127\.0\.243\.12:8301, .*: Address already in use$"),
         claim_workspace(tmp_path / "a", range(243, 244)),
     ):
         pass

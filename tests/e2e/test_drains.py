@@ -76,7 +76,7 @@ def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fl
     described = fleet.rmctl("describe", "drain/a").out
     for job, reason in stuck.items():
         assert job in described
-        assert "1 node has 0 vCPU free, 1 needed" in reason
+        assert "1 node has 0 vcpu free, 1 needed" in reason
     assert "ch/primary/j0 migrated" in fleet.rmctl("events", "drain/a").out
 
     assert fleet.rmctl("server", "stop").code == 0
@@ -117,7 +117,7 @@ def test_the_last_ready_replica_moves_only_when_forced(fleet: Fleet) -> None:
     wait_for(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
     node = nodes_of_jobs(fleet)["pair.primary.j0"]
     assert node is not None
-    reason = "stays: it is the last ready job, and pair/backup/j0 is not ready; use --force to move it now"
+    reason = "would stay: it is the last ready job, and pair/backup/j0 is not ready; use --force to proceed anyway"
     assert reason in fleet.rmctl("drain", node, "--dry-run").out
     result = fleet.rmctl("drain", node, "--timeout", "1s")
     assert (result.code, "pair/primary/j0" in result.err) == (8, True), result.err

@@ -53,7 +53,7 @@ PLANNED = """\
   job/web/primary/log  → new machine 1  a new m5.large in tier spot
 instances that would be launched
   1  m5.large  spot  aws in eu-central-1a  tier spot  0.1 per hour each
-pool/cloud would spend 0.1 per hour; now 0 per hour
+pool/cloud would spend 0.1 per hour; currently 0 per hour
 """.splitlines()
 
 

@@ -136,7 +136,7 @@ def test_exec_rejects_an_unknown_job_and_invalid_arguments(vault: Vault) -> None
     result = vault.rmctl("exec", "vault/backup/main", "--", "true")
     assert (result.code, result.err) == (
         3,
-        'rmctl: error: (NotFound) job "vault/backup/main": not found in project default\n',
+        'rmctl: error: (NotFound) job "vault/backup/main" not found in project default\n',
     )
     assert vault.rmctl("exec", JOB).code == 2
     assert vault.rmctl("exec", JOB, "--timeout", "11m", "--", "true").code == 2
@@ -245,8 +245,10 @@ def test_a_job_with_a_missing_secret_is_rejected_with_the_key_name(vault: Vault)
             ("A_b", "c"),
             "x",
             2,
-            'secret name "A_b": expected lower-case letters, digits and hyphens, '
-            "starting and ending with a letter or digit",
+            (
+                'secret name "A_b": expected lower-case letters, digits and hyphens, '
+                "starting and ending with a letter or digit"
+            ),
         ),
         (("a", "../x"), "x", 2, 'key "../x": only letters, digits, hyphens, dots and underscores are allowed'),
         (("a",), "x", 2, "missing argument 'KEY'"),

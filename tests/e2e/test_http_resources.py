@@ -209,7 +209,8 @@ def test_create_update_and_preconditions(served):
     status = rejection(served.client.put(f"{path}/ch-1", json={**changed, "spec": a_bundle(priority=2)}), 409)
     stale_version, current_version = created["metadata"]["resourceVersion"], updated["metadata"]["resourceVersion"]
     assert (
-        status["message"] == f'bundle "ch-1": changed since you read it (have {stale_version}, now {current_version})'
+        status["message"]
+        == f'bundle "ch-1" has changed since you read it (have {stale_version}, now {current_version})'
     )
     other = {**updated, "metadata": {**updated["metadata"], "uid": "another"}}
     assert (
@@ -217,7 +218,7 @@ def test_create_update_and_preconditions(served):
         in rejection(served.client.put(f"{path}/ch-1", json=other), 409)["message"]
     )
     assert rejection(served.client.put(f"{path}/ch-2", json=a_document(name="ch-2")), 404)["message"] == (
-        'bundle "ch-2": not found in project default'
+        'bundle "ch-2" not found in project default'
     )
 
 

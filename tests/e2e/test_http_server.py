@@ -251,7 +251,7 @@ def test_services_cannot_be_watched(served):
 def test_listing_pods_fails_so_that_kubectl_drain_cannot_report_success(served):
     response = served.client.get("/api/v1/pods", params={"fieldSelector": "spec.nodeName=node-a"})
     assert response.status_code == 405
-    assert response.json()["message"].startswith("use rmctl ")
+    assert response.json()["message"].startswith("rmctl has no pods; use rmctl ")
     assert "kubectl describe nodes.rmctl NODE" in response.json()["message"]  # `kubectl describe node` lists pods too
 
 
