@@ -51,15 +51,15 @@ def reconcile(ctx, resource):
             observe=lambda: Unknown(token),
             apply=lambda: Unknown(f"401 {token}"),
         )
-    told = [condition_false(kind, "Told", token) for kind in ("Ready", "Heard")]
-    return ctx.settled({"noted": token, **({"run": run.error} if run.error else {})}, conditions=told)
+    conditions = [condition_false(kind, "Told", token) for kind in ("Ready", "Heard")]
+    return ctx.settled({"noted": token, **({"run": run.error} if run.error else {})}, conditions=conditions)
 """
 WORKFLOW = """
 import os
 from rmctl import workflow
 
 @workflow("spill")
-def spill(run, given):
+def spill(run, inputs):
     run.step("one", lambda: os.environ["FORGE_TOKEN"])
     print(os.environ["FORGE_TOKEN"], flush=True)
     raise RuntimeError(os.environ["FORGE_TOKEN"])
@@ -108,7 +108,7 @@ def test_a_provider_credential_is_never_shown_or_stored(fleet: Fleet, tmp_path: 
         put(fleet, "leak", mode, {"mode": mode, "pw": PASSWORD}) for mode in ("settle", "raise", "die", "refuse")
     ]
     assert [code for code, _ in outputs] == [0, 0, 0, 0, 2]
-    expected = {"settle": "efficient ***", "raise": "ValueError: ***", "die": "exited with 3"}
+    expected = {"settle": "efficient ***", "raise": "ValueError: ***", "die": "exited with code 3"}
     until(
         lambda: all(message in fleet.rmctl("events", "--for", f"leak/{name}").out for name, message in expected.items())
     )
