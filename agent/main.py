@@ -285,7 +285,7 @@ class Agent:
         self._announced = True
         fields = [
             self._settings.node,
-            f"{format_milli(self._inventory.capacity_milli)} vcpu",
+            f"{format_milli(self._inventory.capacity_milli)} vCPU",
             self._settings.zone,
             self._settings.address,
             *self._settings.capabilities,

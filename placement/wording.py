@@ -1,6 +1,6 @@
 """Rejection messages, for a single node and for a whole pool.
 
-A reason follows the node's name and starts with a verb: `has 2.5 vcpu free, 6 needed`, `is cordoned`. Nodes are grouped
+A reason follows the node's name and starts with a verb: `has 2.5 vCPU free, 6 needed`, `is cordoned`. Nodes are grouped
 by this text, so it must be identical for all nodes that are rejected for the same reason.
 """
 
@@ -19,7 +19,7 @@ SHARED = "is in use by other jobs, but exclusive use is required"
 
 
 def no_node_fits(reason_counts: Mapping[str, int], nodes: int) -> str:
-    """Return a message such as `no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vcpu free, 6 needed`.
+    """Return a message such as `no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vCPU free, 6 needed`.
 
     `reason_counts` holds the node count per reason, most common first. At most five reasons are listed, and a final
     clause counts the pool's remaining nodes.
@@ -60,10 +60,10 @@ def no_nvlink_set(count: int, kind: str, *, reported: bool = True) -> str:
 
 
 def amount(resource: str, number: int) -> str:
-    """Format an amount with its unit: `2.5 vcpu`, `1 core`, `64 MiB of memory`."""
+    """Format an amount with its unit: `2.5 vCPU`, `1 core`, `64 MiB of memory`."""
     match resource:
         case "vcpu":
-            return f"{format_milli(number)} vcpu"
+            return f"{format_milli(number)} vCPU"
         case "cores":
             return "1 core" if number == 1 else f"{number} cores"
         case _:

@@ -49,7 +49,7 @@ def format_bytes(count: int) -> str:
 
 def format_requirements(requirements: Mapping[str, Any]) -> str:
     """Format a job's wire-form `requirements`, in the units used in manifests."""
-    parts = [f"{format_number(requirements['requiredCapacity'])} vcpu"] if "requiredCapacity" in requirements else []
+    parts = [f"{format_number(requirements['requiredCapacity'])} vCPU"] if "requiredCapacity" in requirements else []
     if requirements.get("requiredCores"):
         parts.append(f"{requirements['requiredCores']} {'core' if requirements['requiredCores'] == 1 else 'cores'}")
     if requirements.get("requiredMemoryMiB"):

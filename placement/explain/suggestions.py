@@ -436,7 +436,7 @@ def _replace_ask(request: Request, index: int, ask: Ask) -> Request:
 
 
 def _amounts_text(amounts: Amounts, *, differing_from: Amounts) -> str:
-    """Format the amounts that differ, such as `2 vcpu and 64 MiB of memory`."""
+    """Format the amounts that differ, such as `2 vCPU and 64 MiB of memory`."""
     pairs = zip(RESOURCES, amounts, differing_from, strict=True)
     return " and ".join(amount(resource, number) for resource, number, other in pairs if number != other)
 

@@ -74,7 +74,7 @@ async def test_an_agent_that_never_joined_asks_for_a_token(world: World):
 async def test_the_ready_line_shows_the_node_inventory(world: World):
     agent = await world.agent("node-c", capabilities=["nvenc"], zone="zone-c", address="127.0.0.13")
     await world.until(lambda _tx: "ready" in agent.log_text)
-    assert agent.log_text.splitlines()[0] == "rmctl agent ready   node-c  4 vcpu  zone-c  127.0.0.13  nvenc"
+    assert agent.log_text.splitlines()[0] == "rmctl agent ready   node-c  4 vCPU  zone-c  127.0.0.13  nvenc"
 
 
 @pytest.mark.req("B94")
@@ -269,7 +269,7 @@ async def test_a_start_that_exceeds_the_nodes_capacity_is_rejected(world: World)
         await world.send(world.job(requirements={"requiredCapacity": 3}, command=["sleep", "100"])), Applied
     )
     response = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
-    assert response == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
+    assert response == Rejected("1 of 1.5 vCPU free", "JOB_REJECTED_NO_CAPACITY")
 
 
 @pytest.mark.parametrize(

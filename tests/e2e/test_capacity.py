@@ -221,7 +221,7 @@ def test_a_job_that_exhausts_its_launch_budget_waits_until_it_is_restarted(fleet
     fleet.restart_server()
     fleet.advance(40, step=5)
     message = (
-        "the job has used 1 instance in the last hour, and pool local has machinesPerJobPerHour 1; "
+        "the job has used 1 instance in the last hour, and machinesPerJobPerHour is 1 in pool local; "
         "run `rmctl restart b/primary/web` to reset the count"
     )
     assert (fleet.condition(JOB, "Unschedulable"), len(fleet.cloud.instances)) == (("ProvisionedTooOften", message), 1)
@@ -343,10 +343,10 @@ def test_short_jobs_reuse_an_idle_former_spare(fleet: ElasticFleet) -> None:
 def test_why_suggests_a_drain_once_the_jobs_of_an_instance_fit_on_the_fixed_tier(fleet: ElasticFleet) -> None:
     node = start(fleet, a_pool(tiers=[FIXED, a_tier()]), a_job_entry(), a_job_entry("api"))
     fleet.join("small", vcpu=1)
-    assert section(fleet, f"node/{node}", "To stop paying for it") == ()
+    assert section(fleet, f"node/{node}", "To stop paying for the instance") == ()
     fleet.join("other", vcpu=1)
     advice = "its jobs fit on other, small in tier own; drain it to move them and terminate the instance"
-    assert section(fleet, f"node/{node}", "To stop paying for it") == (advice,)
+    assert section(fleet, f"node/{node}", "To stop paying for the instance") == (advice,)
     assert fleet.why(f"node/{node}").steps == (f"rmctl drain {node}",)
 
 

@@ -69,7 +69,7 @@ def test_a_rejected_termination_is_quoted_and_uncordon_is_never_suggested(fleet:
         f"{node}: aws rejected the termination of {instance}, which may still be running and incurring charges: "
         "OperationNotPermitted: protected."
     )
-    assert "termination protection" in sections(fleet, node)["To stop paying for it"][0]
+    assert "termination protection" in sections(fleet, node)["To stop paying for the instance"][0]
     assert "termination requested: drained: no jobs" in str(sections(fleet, node)["Events (newest first)"])
     assert (reasons.steps, fleet.why(drain).steps) == ((f"rmctl get {node} -w",), (f"rmctl why {node}",))
     assert reasons.steps_after_describe == reasons.steps

@@ -67,7 +67,7 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
         f"Image +{AMI}",
         "Problem +pricing:GetProducts: AccessDeniedException: .*; using the last known prices",
         r'Problem +"m99\.\*" matches no aws instance type in eu-central-1',
-        r"m6i\.large +2 vcpu +7577 MiB estimated +0\.096 per hour",
+        r"m6i\.large +2 vCPU +7577 MiB estimated +0\.096 per hour",
     ):
         assert re.search(line, described), described
     assert fleet.rmctl("apply", "-f", "-", stdin=SPARES % "m6i.large").code == 0

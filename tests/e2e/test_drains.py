@@ -76,7 +76,7 @@ def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fl
     described = fleet.rmctl("describe", "drain/a").out
     for job, reason in stuck.items():
         assert job in described
-        assert "1 node has 0 vcpu free, 1 needed" in reason
+        assert "1 node has 0 vCPU free, 1 needed" in reason
     assert "ch/primary/j0 migrated" in fleet.rmctl("events", "drain/a").out
 
     assert fleet.rmctl("server", "stop").code == 0

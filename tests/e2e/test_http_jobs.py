@@ -36,7 +36,7 @@ class Explained:
 
 
 def explain(_tx, _job):
-    refusal = "has 0 vcpu free, 1 needed"
+    refusal = "has 0 vCPU free, 1 needed"
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
     return Explained(f"no node fits: 1 node {refusal}", (("n", refusal),), (Suggestion("more", join),), join)
 
@@ -245,12 +245,12 @@ def test_why_explains_an_unschedulable_job(served):
         {
             "id": "planned",
             "title": "Current placement result",
-            "rows": ["no node fits: 1 node has 0 vcpu free, 1 needed"],
+            "rows": ["no node fits: 1 node has 0 vCPU free, 1 needed"],
         },
         {
             "id": "refused-nodes",
             "title": "Why each node was rejected",
-            "rows": [["n", "has 0 vcpu free, 1 needed"]],
+            "rows": [["n", "has 0 vCPU free, 1 needed"]],
         },
         {"id": "would-fit", "title": "Would fit if", "rows": [f"1. more: {join}"]},
     ]

@@ -183,7 +183,10 @@ def test_no_mail_is_sent_to_a_malformed_address_in_a_stored_alert(address: str) 
     message = replace(message, request={**message.request, "to": {"mail": address}})
     with a_mail_server() as (port, inbox):
         result = deliver(message, mail=MailServer("127.0.0.1", port, "rmctl@example.org"))
-    assert (result, inbox.mails.empty()) == (Deferred("invalid email address; expected NAME@DOMAIN", 5), True)
+    assert (result, inbox.mails.empty()) == (
+        Deferred("the recipient is not a valid email address; expected NAME@DOMAIN", 5),
+        True,
+    )
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def test_a_command_runs_to_completion(fleet: Fleet, tmp_path: Path) -> None:
     assert (missing.code, missing.err) == (8, "rmctl: error: no-such-program: No such file or directory on box\n")
     large = fleet.rmctl("run", "--name", "large", "--cpu", "64", "--timeout", "1s", "--", "true")
     assert large.code == 7
-    assert "4 vcpu free, 64 needed" in large.err
+    assert "4 vCPU free, 64 needed" in large.err
 
     mark = tmp_path / "mark"
     long = start_run(fleet, "--", "sh", "-c", f"echo one; until [ -e {mark} ]; do sleep 0.1; done; echo two; exit 5")

@@ -126,7 +126,7 @@ def test_a_drain_lets_a_command_finish_and_a_forced_one_never_repeats_it(fleet: 
 
             command, node = dump("cut")
             forced = fleet.rmctl("drain", node, "--timeout", "1s", *FORCE)
-            assert (forced.code, "cut/primary/run is running to completion: it will be evicted" in forced.err) == (
+            assert (forced.code, "cut/primary/run is a run-to-completion job: it will be evicted" in forced.err) == (
                 0,
                 True,
             )

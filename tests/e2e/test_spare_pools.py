@@ -172,7 +172,7 @@ def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_m
         printed = apply(fleet, SPARES.replace("COUNT", "1"))
         assert printed.splitlines() == [
             "spare-pool/cloud configured",
-            "  targetCount: 3 → 1, excess spares are terminated, coldest first",
+            "  targetCount: 3 → 1 (excess spares are terminated, coldest first)",
         ]
         until(lambda: sum(instance.ended for instance in site.world.listed("eu-central-1")) == 2)
         until(lambda: fleet.rmctl("get", f"node/{warm}").code == 0 and len(get(fleet, "nodes")["items"]) == 3)

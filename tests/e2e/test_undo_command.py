@@ -25,7 +25,9 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         failed = fleet.rmctl("apply", "-f", "-", "--wait", "--undo-on-failure", stdin=both)
         assert failed.code == 8
         assert "bundle/site undone: reverted to the spec of generation 1, now at generation 3\n" in failed.err
-        assert "bundle/new was created and has not been removed: rmctl delete bundle/new\n" in failed.err
+        assert (
+            "bundle/new was created and has not been removed; to remove it, run rmctl delete bundle/new\n" in failed.err
+        )
         assert "no-such-program: No such file or directory" in failed.err
         assert fleet.rmctl("wait", "bundle/site").code == 0
 

@@ -56,7 +56,7 @@ def test_a_job_that_does_not_fit_causes_a_warning_but_is_accepted(fleet: Fleet) 
     code, item = planned(fleet, a_bundle({}, {"requiredCapacity": 8}))
     assert code == 6
     assert item["warnings"] == [
-        "job/valid/primary/j1 would be unschedulable: no node fits: 1 node has 1.5 vcpu free, 8 needed"
+        "job/valid/primary/j1 would be unschedulable: no node fits: 1 node has 1.5 vCPU free, 8 needed"
     ]
     assert (stored(fleet), fleet.rmctl("apply", "-f", "-", stdin=a_bundle({"requiredCapacity": 8})).code) == ("", 0)
     assert fleet.rmctl("delete", "bundle/valid").code == 0
@@ -78,7 +78,7 @@ def test_admission_considers_all_bundles_in_an_apply_together(fleet: Fleet) -> N
     before = placement_metrics(fleet)
     for args, code in ((("plan",), 6), (("apply", "--dry-run=server"), 0)):
         both = fleet.rmctl(*args, "-f", "-", "-o", "json", stdin=f"{first}\n---\n{second}")
-        reason = "no node fits: 1 node has 0.5 vcpu free, 1.5 needed"
+        reason = "no node fits: 1 node has 0.5 vCPU free, 1.5 needed"
         pending = {"kind": "bundle", "name": "two", "project": "default", "job": "two/primary/j0", "replicaIndex": 0}
         assert both.code == code
         assert json.loads(both.out)["admission"] == {
@@ -120,7 +120,7 @@ def test_place_traces_one_job_without_side_effects(fleet: Fleet) -> None:
     assert "j1" not in fitting.out
     oversized = place(fleet, "valid/j1")
     assert oversized.code == 6
-    assert "node-v  refused  has 1.5 vcpu free, 8 needed" in oversized.out
+    assert "node-v  refused  has 1.5 vCPU free, 8 needed" in oversized.out
     assert fleet.rmctl("get", "node/node-v", "-o", "jsonpath={.metadata.resourceVersion}").out == before
     assert stored(fleet) == ""
 

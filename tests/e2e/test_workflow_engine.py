@@ -263,7 +263,7 @@ def test_recorded_steps_are_not_repeated_after_an_interruption(harness: HostHarn
     harness.host.engine.run(run_id)
     assert (run(harness, run_id).state, run(harness, run_id).attempt) == ("succeeded", 4)
     assert seen(harness) == ["a", "b", "c"]
-    with pytest.raises(Problem, match="attempt 4 has continued from its steps"):
+    with pytest.raises(Problem, match="attempt 4 has superseded it"):
         harness.store.write(lambda tx: fork(tx, run(harness, str(run(harness, run_id).forked_from)), run_id))
 
 

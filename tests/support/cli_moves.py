@@ -114,7 +114,7 @@ def an_interruption(node: str, ready: tuple[str, str, str], **status: Any) -> Ob
 
 def moves_in_progress() -> dict[str, list[Object]]:
     """node-a is draining before a reclaim. One job has moved, one is moving, one is waiting and one is stuck."""
-    no_fit = "is waiting for a node: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
+    no_fit = "is waiting for a node: no node fits (3 nodes): 2 × fits: 1 of 3 vCPU free"
     return {
         "interruptions": [an_interruption("node-a", ("False", "Draining", "3 jobs left on node-a"))],
         "drains": [

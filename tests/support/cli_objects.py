@@ -87,7 +87,7 @@ def a_running_job(name: str, node: str, pid: int, *ports: str, **fields: Any) ->
     )
 
 
-NO_FIT = "no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vcpu free, 6 needed"
+NO_FIT = "no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vCPU free, 6 needed"
 
 
 def a_waiting_job(name: str) -> Object:

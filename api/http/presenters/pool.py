@@ -119,5 +119,5 @@ def _free(tier: TierStatus) -> str:
 
 
 def _type_row(type_: TypeStatus) -> Row:
-    vcpu, memory = f"{format_number(type_.total_capacity)} vcpu", f"{type_.memory_mib} MiB {type_.source}"
+    vcpu, memory = f"{format_number(type_.total_capacity)} vCPU", f"{type_.memory_mib} MiB {type_.source}"
     return (type_.instance_type, vcpu, memory, format_price(type_.price_per_hour), type_.gpus)

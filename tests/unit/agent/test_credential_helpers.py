@@ -66,7 +66,7 @@ def test_a_missing_login_is_a_problem_only_for_the_registrys_own_helper(node: No
     assert node.login({"credsStore": "a"}) == ("", "")
     assert node.login({"credHelpers": {"r.example": "a"}}) == (
         "",
-        f"docker-credential-a has no credentials for it; {ADVICE}",
+        f"docker-credential-a has no credentials for this registry; {ADVICE}",
     )
 
 

@@ -109,11 +109,11 @@ def test_an_empty_or_unknown_message_is_rejected(data: bytes):
         ),
         (
             lambda h: h.inventory.devices.add(id="a,b", **{"class": "gpu"}),
-            "hello.inventory.devices.id: 'a,b' is not 1 to 253",
+            "hello.inventory.devices.id: 'a,b' must be 1 to 253",
         ),
         (
             lambda h: h.inventory.devices.add(id="a", **{"class": "g p"}),
-            "hello.inventory.devices.class: 'g p' is not 1 to 63",
+            "hello.inventory.devices.class: 'g p' must be 1 to 63",
         ),
         (lambda h: h.inventory.labels.update({str(n): "" for n in range(65)}), "hello.inventory: at most 64"),
         (lambda h: setattr(h.instances[0], "state", 99), "hello.instance.state: unknown value 99"),

@@ -164,9 +164,7 @@ def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, fact
         facts.hello(a_hello(inventory=replace(INVENTORY, address=address)))
     ((type_, message),) = warnings(store)
     assert type_ == "NodeAddressKept"
-    assert message.startswith(
-        "the agent reports the address 10.0.0.1, but the node keeps the address that it joined with, 127.0.0.11"
-    )
+    assert message.startswith("the agent reports address 10.0.0.1, but the node keeps its original address, 127.0.0.11")
 
 
 @pytest.mark.req("B94")

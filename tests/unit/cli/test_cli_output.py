@@ -68,11 +68,11 @@ REASONS = {
         {
             "title": "Why each node was rejected",
             "rows": [
-                ["node-a", "lacks capability nvenc; has 3 vcpu free, 6 needed"],
-                ["node-bb", "has 2.5 vcpu free, 6 needed"],
+                ["node-a", "lacks capability nvenc; has 3 vCPU free, 6 needed"],
+                ["node-bb", "has 2.5 vCPU free, 6 needed"],
             ],
         },
-        {"title": "Would fit if", "rows": ["1. a node with 8 vcpu and nvenc joined"]},
+        {"title": "Would fit if", "rows": ["1. a node with 8 vCPU and nvenc joined"]},
     ],
     "next": ["rmctl node join node-d --capacity 8 --capability nvenc", "rmctl edit bundle/ultra-hd"],
 }

@@ -294,7 +294,7 @@ def test_invalid_reserve_flags_are_rejected(rmctl: Rmctl, args: tuple[str, ...],
         (("--label", "novalue"), '--label "novalue": expected KEY=VALUE'),
         (("--label", "a b=c"), '--label "a b=c": expected [PREFIX/]NAME consisting of letters, digits, - _ and .'),
         (("--label", f"k={'x' * 64}"), "at most 63 characters"),
-        (("--label", "rmctl/x=1"), "labels that start with rmctl/ are reserved"),
+        (("--label", "rmctl/x=1"), "the rmctl/ prefix is reserved for system labels"),
         (("--capability", "a b"), '--capability "a b": expected lower-case letters'),
     ],
 )
@@ -669,9 +669,9 @@ def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmct
 @pytest.mark.parametrize(
     ("option", "value", "problem"),
     [
-        ("--capacity", "0", "--capacity 0: must be > 0 and <= 100000"),
-        ("--capacity", "nan", "--capacity nan: must be > 0 and <= 100000"),
-        ("--capacity", "four", "--capacity four: must be > 0 and <= 100000"),
+        ("--capacity", "0", "--capacity 0: must be greater than 0 and at most 100000"),
+        ("--capacity", "nan", "--capacity nan: must be greater than 0 and at most 100000"),
+        ("--capacity", "four", "--capacity four: must be greater than 0 and at most 100000"),
         ("--address", "foo bar", '--address "foo bar": expected an IP address or a host name'),
         ("--address", "10.0.0.300", '--address "10.0.0.300": expected an IP address or a host name'),
         ("--address", "http://box", '--address "http://box": expected an IP address or a host name'),

@@ -184,13 +184,13 @@ def test_an_address_determines_the_scheme(text: str, address: Address) -> None:
 @pytest.mark.req("B87", "B88")
 @pytest.mark.parametrize("text", ["host:99999", "host:0", ":", "http://x", "ftp://a:1", "a b:1", "unix:", "host"])
 def test_an_invalid_address_is_a_usage_error(text: str) -> None:
-    expected = f'"{text}" is not unix:PATH, HOST:PORT, http://HOST:PORT or https://HOST:PORT'
+    expected = f'"{text}" is not a valid address: expected unix:PATH, HOST:PORT, http://HOST:PORT or https://HOST:PORT'
     assert usage_error(lambda: parse_address(text)) == expected
 
 
 @pytest.mark.req("B87")
 def test_a_socket_path_is_limited_to_107_bytes() -> None:
-    assert usage_error(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes, limit is 107"
+    assert usage_error(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes; the limit is 107"
 
 
 @pytest.mark.parametrize(

@@ -488,7 +488,7 @@ def test_reconcile_and_repair_queue_enqueue_resources(api: FakeApi, rmctl: Rmctl
     api.on("POST bundles/hello/reconcile", Response({"kind": "bundle", "name": "hello"}, 202))
     api.on("POST queue/rebuild", Response({"woken": 7, "dropped": 1}))
     assert rmctl("reconcile", "bundle/hello").out == "bundle/hello queued\n"
-    assert rmctl("repair", "queue").out == "queue rebuilt: 7 resources queued, 1 entries dropped\n"
+    assert rmctl("repair", "queue").out == "queue rebuilt: 7 resources queued, 1 entry dropped\n"
 
 
 def test_patch_accepts_the_kubectl_p_flag(api: FakeApi, rmctl: Rmctl) -> None:

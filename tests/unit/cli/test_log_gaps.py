@@ -10,12 +10,12 @@ LOG = "GET jobs/hello.primary.web/log"
 
 def missing(amount: str) -> str:
     why = "because the node discarded it; raise the job's log.keepMiB to retain more"
-    return f"rmctl: warning: {amount} of output is missing here {why}\n"
+    return f"rmctl: warning: {amount} output is missing here {why}\n"
 
 
 def test_output_lost_to_rotation_is_reported_in_one_line(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(LOG, lambda request: Response(f"{request.query['gapMark']} 3145728\nseven\n"))
-    assert rmctl("logs", "hello/web", "--all") == CliResult(0, "seven\n", missing("3.0 MiB"))
+    assert rmctl("logs", "hello/web", "--all") == CliResult(0, "seven\n", missing("3.0 MiB of"))
 
 
 def test_follow_reports_gaps_and_prints_only_complete_lines(api: FakeApi, rmctl: Rmctl) -> None:
@@ -25,7 +25,7 @@ def test_follow_reports_gaps_and_prints_only_complete_lines(api: FakeApi, rmctl:
     api.on(LOG, reply)
     result = rmctl("logs", "hello/web", "-f")
     assert (result.code, result.out) == (0, "one\nseven\nnine\n")
-    assert result.err == missing("2.0 KiB") + missing("some")
+    assert result.err == missing("2.0 KiB of") + missing("some")
 
 
 def test_since_reports_that_earlier_attempts_are_omitted(api: FakeApi, rmctl: Rmctl) -> None:
@@ -38,4 +38,4 @@ def test_multibyte_characters_and_gap_markers_survive_chunk_boundaries(api: Fake
     lines = "€" * 500_000 + "\n" + "größe\n" * 100_000
     api.on(LOG, lambda request: Response(f"{lines}{request.query['gapMark']} 2048\n{lines}no newline"))
     result = rmctl("logs", "hello/web", "--all")
-    assert (result.out == f"{lines}{lines}no newline", result.err) == (True, missing("2.0 KiB"))
+    assert (result.out == f"{lines}{lines}no newline", result.err) == (True, missing("2.0 KiB of"))

@@ -14,7 +14,7 @@ from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Request, Response, status
 
 JOB, NAME = "hello/primary/web", "3f9c1e2a"
-NO_CAPACITY = "no target node: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
+NO_CAPACITY = "no target node: no node fits (3 nodes): 2 × fits: 1 of 3 vCPU free"
 
 
 @pytest.fixture

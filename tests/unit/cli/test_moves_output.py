@@ -50,7 +50,10 @@ def test_get_and_describe_output_during_a_drain(fleet: FakeApi, rmctl: Rmctl, go
 
 def test_an_empty_migration_list_reports_how_many_have_finished(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.lists("migrations", a_migration("b81d07c4", "news/primary/web", *ORDER))
-    assert rmctl("get", "migrations").err == "no migrations in project default; use --all to show 1 finished\n"
+    assert (
+        rmctl("get", "migrations").err
+        == "no migrations in project default; use --all to include finished ones (1 hidden)\n"
+    )
     assert "migration/b81d07c4" in rmctl("get", "migration/b81d07c4").out
 
 

@@ -31,8 +31,8 @@ CHANGES = [
     {"field": "exclusive", "before": False, "after": True},
 ]
 PRINTED = """\
-  targetCount: 3 → 2, excess spares are terminated, coldest first
-  shape: m4.large in eu-central-1 → m5.large in eu-central-1, for new spares
+  targetCount: 3 → 2 (excess spares are terminated, coldest first)
+  shape: m4.large in eu-central-1 → m5.large in eu-central-1 (applies to new spares)
   reservedFor: none → encode
   exclusive: false → true
 """

@@ -189,7 +189,11 @@ def test_a_failed_non_essential_job_does_not_break_the_bundle() -> None:
     stage.mark_failed("ch.primary.b", CEILING)
     decision = stage.run()
     assert (stage.bundle.status.state, decision.children) == ("live", ())
-    assert stage.condition_tuple() == ("False", "JobDropped", "1 of 2 jobs running, 1 failed; failed: ch/primary/b")
+    assert stage.condition_tuple() == (
+        "False",
+        "JobDropped",
+        "1 of 2 jobs running, 1 failed; ch/primary/b will not be restarted",
+    )
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "JobDropped")

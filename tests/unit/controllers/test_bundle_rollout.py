@@ -117,7 +117,7 @@ def test_an_unschedulable_backup_is_reported_with_advice() -> None:
     """The message is the same before and after the ready timeout."""
     stage = changed(update={"readyTimeoutSeconds": 60})
     stage.run()
-    unfit = "no node fits: 1 node has 0 vcpu free, 1 needed"
+    unfit = "no node fits: 1 node has 0 vCPU free, 1 needed"
     stage.mark_observed().job("ch.backup.web", "pending", (False, "NoFit"), unfit=unfit)
     stage.run()
     advice = "`rmctl why job/ch/backup/web` suggests a fix; with update.strategy allAtOnce, the primary does not wait"

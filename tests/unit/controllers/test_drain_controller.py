@@ -147,8 +147,8 @@ def test_jobs_are_planned_together_so_the_last_one_does_not_fit() -> None:
     assert [migration["job"] for migration in requested_migrations(decision)] == ["b/primary/web"]
     assert [state for _, state, _ in job_states(decision)] == ["migrating", "stuck"]
     assert job_states(decision)[1][2] == (
-        "no node fits: 1 node has 0 vcpu free, 1 needed; 1 node is excluded: it is draining. "
-        "Would fit if a node with 1 vcpu joined pool local: `rmctl node join b-1 --capacity 1 --pool local`"
+        "no node fits: 1 node has 0 vCPU free, 1 needed; 1 node is excluded: it is draining. "
+        "Would fit if a node with 1 vCPU joined pool local: `rmctl node join b-1 --capacity 1 --pool local`"
     )
 
 
@@ -320,7 +320,7 @@ def test_a_run_is_left_to_finish_and_takes_no_capacity_elsewhere(spec: dict[str,
     dump = with_status(serving(a_job("dump", active=active, **spec)), schedule=Clock() if "schedule" in spec else None)
     view = a_view(here(dump), here(WEB), spare_vcpu=1)
     decision = decide(a_drain(), view)
-    assert job_states(decision)[0] == ("b/primary/dump", "stuck", "is running to completion; waiting up to 10m")
+    assert job_states(decision)[0] == ("b/primary/dump", "stuck", "has not completed yet; waiting up to 10m")
     assert [migration["job"] for migration in requested_migrations(decision)] == ["b/primary/web"]
 
 
@@ -329,12 +329,12 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
     late = decide(a_drain(), view, 600.0)
     assert (phase_of(late), job_states(late)) == (
         "partial",
-        [("b/primary/dump", "stuck", "is still running to completion")],
+        [("b/primary/dump", "stuck", "has not completed yet")],
     )
     forced = decide(a_drain(**FORCED), view, 599.0)
     assert (requested_migrations(forced), job_states(forced)[0][2]) == (
         [],
-        "is running to completion; waiting up to 10m, then evicting it",
+        "has not completed yet; waiting up to 10m, then evicting it",
     )
     evicted = decide(a_drain(**FORCED), view, 600.0)
     reason = "was evicted when the drain timed out; it will not restart because onRuntimeFailure is drop"

@@ -134,7 +134,7 @@ def test_a_pattern_that_selects_nothing_is_explained(tier: Tier, explanation: st
 
 def test_forty_types_are_explained_in_one_clause() -> None:
     tier = a_tier("x.*")
-    closest = "none of its 40 instance types fits (closest: an empty x.47 has 47 vcpu free, 100 needed)"
+    closest = "none of its 40 instance types fits (closest: an empty x.47 has 47 vCPU free, 100 needed)"
     assert launched(tier, requiredCapacity=100) == closest
     assert launched(tier, budget=0.5, requiredCapacity=10) == (
         "all 38 suitable instance types are unavailable (first choice: x.10 costs 1 per hour, "

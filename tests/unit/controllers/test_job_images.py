@@ -164,8 +164,8 @@ UNSHARED = "container.volumes: this node does not share /srv/x; start its agent 
 @pytest.mark.parametrize(
     ("other", "cause", "remedy"),
     [
-        (NOT_SHARED, "NotShared", "Fix this on one of these nodes"),
-        (NO_IMAGE, "NotShared", "Fix this on one of these nodes"),
+        (NOT_SHARED, "NotShared", "Fix the problem on one of these nodes"),
+        (NO_IMAGE, "NotShared", "Fix the problem on one of these nodes"),
         (NO_PROGRAM, "NoProgram", "Install the missing program on one of these nodes"),
     ],
 )
@@ -211,7 +211,7 @@ def test_bound_job_runs_only_on_its_node_and_reports_why_it_is_waiting() -> None
     assert env.condition_tuple() == (
         "False",
         "NoFit",
-        "is waiting for a node: is pinned to node-b, which is unreachable",
+        "is waiting for a node: it is pinned to node-b, which is unreachable",
     )
     assert env.job.blocker_for("NoFit") == "is unreachable"
 
@@ -222,7 +222,7 @@ def test_binding_to_an_unknown_node_is_reported() -> None:
     assert env.condition_tuple() == (
         "False",
         "NoFit",
-        "is waiting for a node: is pinned to node-x, which does not exist",
+        "is waiting for a node: it is pinned to node-x, which does not exist",
     )
 
 
@@ -243,7 +243,7 @@ def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
     assert env.condition_tuple() == (
         "False",
         "NoFit",
-        f"is waiting for a node: is pinned to {home}, which is unreachable",
+        f"is waiting for a node: it is pinned to {home}, which is unreachable",
     )
 
 

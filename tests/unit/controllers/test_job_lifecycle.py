@@ -102,7 +102,7 @@ def test_node_is_excluded_after_an_allocation_conflict() -> None:
 def test_unschedulable_job_reports_the_placers_message() -> None:
     env = stage(requirements={"requiredCapacity": 6})
     decision = env.run()
-    sentence = "no node fits: 2 nodes have 4 vcpu free, 6 needed"
+    sentence = "no node fits: 2 nodes have 4 vCPU free, 6 needed"
     assert env.condition_tuple() == ("False", "NoFit", f"is waiting for a node: {sentence}")
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", sentence)
     assert (env.job.status.phase, env.job.status.node, env.job.status.waiting_since) == ("pending", None, START)

@@ -484,7 +484,7 @@ def test_target_must_fit_the_whole_group():
     env.up().migrate()
     env.siblings[0] = replace(env.siblings[0], node="node-a", is_moving=True)
     env.run()
-    assert "4 vcpu free, 5 needed" in env.job.status.move.reason
+    assert "4 vCPU free, 5 needed" in env.job.status.move.reason
 
 
 def test_move_completes_and_reports_a_new_instance_that_is_not_ready_in_time(moving):

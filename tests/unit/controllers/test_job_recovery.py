@@ -196,16 +196,16 @@ def test_invalid_spec_rejection_is_terminal_and_reports_the_agents_error() -> No
 def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_counted() -> None:
     env = stage()
     env.run()
-    env.respond("start/1/1", "rejected", code=REFUSAL, error="0.5 of 2 vcpu free")
+    env.respond("start/1/1", "rejected", code=REFUSAL, error="0.5 of 2 vCPU free")
     decision = env.run()
     assert (decision.claims, decision.requeue_after) == ((Release("u-1.1.1"),), 5)
     assert env.condition_tuple() == (
         "False",
         "Starting",
-        "is being rescheduled: node-a rejected the start: 0.5 of 2 vcpu free, next start at 13:46:45Z",
+        "is being rescheduled: node-a rejected the start: 0.5 of 2 vCPU free, next start at 13:46:45Z",
     )
     (event,) = decision.events
-    assert (event.type, event.message) == ("JobRejected", f"node-a: {REFUSAL}: 0.5 of 2 vcpu free")
+    assert (event.type, event.message) == ("JobRejected", f"node-a: {REFUSAL}: 0.5 of 2 vCPU free")
     assert event.payload == {"node": "node-a", "code": REFUSAL}
     env.after(5).run()
     assert (env.job.status.node, env.job.status.attempt, env.job.status.restarts.at) == ("node-b", 2, ())

@@ -27,7 +27,7 @@ from tests.support.controllers_node import NOW, NodeStage
 from tests.support.decisions import blocks_of
 from tests.support.fake_environment import FakeClock
 
-NO_CAPACITY_REASON = "JOB_REJECTED_NO_CAPACITY: 0 of 1 vcpu free"
+NO_CAPACITY_REASON = "JOB_REJECTED_NO_CAPACITY: 0 of 1 vCPU free"
 
 
 def refused(*after: float, job: str = "ch/primary/web") -> list[Rejection]:

@@ -98,7 +98,7 @@ class Stage:
         return self.report(node, recovering, phase="backoff", consecutive_failures=1, last_exit=last)
 
     def waits(self, node: str) -> Stage:
-        why = f"is waiting for a node: is pinned to {node}, which has port 9100/tcp in use"
+        why = f"is waiting for a node: it is pinned to {node}, which has port 9100/tcp in use"
         blocker = Blocker(reason="NoFit", message="has port 9100/tcp in use")
         return self.report(node, condition("Ready", False, "NoFit", why), phase="pending", blocker=blocker)
 

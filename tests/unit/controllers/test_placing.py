@@ -225,7 +225,7 @@ def test_backup_does_not_overflow_into_another_pool() -> None:
         NodeView(name="node-f", pool="far", tier="local", capacity=Amounts(500, 1), labels=PROCESS_DRIVER_LABELS)
     )
     env.run()
-    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vCPU free, 1 needed")
 
 
 @pytest.mark.req("F119")

@@ -134,7 +134,7 @@ def test_open_ended_job_cannot_use_the_capacity_of_a_future_reservation() -> Non
     env = JobStage().node("node-a")
     env.fleet.put_claim(claim_of(booked("node-a", holder=None, capacity_milli=3500, starts_at=START + 50)))
     env.run()
-    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vCPU free, 1 needed")
 
 
 def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:

@@ -294,7 +294,7 @@ def test_repeatedly_terminating_new_spares_is_reported_as_flapping():
     env.spec = {"targetCount": 1}
     env.run()
     message = (
-        "spares were terminated soon after launch 3 times in the last hour: a targetCount of 3 would have kept them"
+        "spares were terminated soon after launch 3 times in the last hour: a targetCount of 3 would have avoided this"
     )
     assert env.condition_tuple("Flapping") == ("True", "ReplacedTooOften", message)
     assert env.status.suggested_target == 3

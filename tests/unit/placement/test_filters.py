@@ -107,14 +107,14 @@ def test_a_node_needs_all_labels_and_the_first_missing_one_is_named(
     ("ask", "has", "used", "text"),
     [
         (4, 4, None, None),
-        (3, 1, None, "has 1 vcpu free, 3 needed"),
-        (2.345, 2.3, None, "has 2.3 vcpu free, 2.345 needed"),
+        (3, 1, None, "has 1 vCPU free, 3 needed"),
+        (2.345, 2.3, None, "has 2.3 vCPU free, 2.345 needed"),
         (vcpu(1, 3), vcpu(4, 2), None, "has 2 cores free, 3 needed"),
         (vcpu(1, 2), vcpu(4, 1), None, "has 1 core free, 2 needed"),
         (vcpu(1), vcpu(4, 0), None, None),
         (vcpu(1, 0, 512), vcpu(4, 0, 256), None, "has 256 MiB of memory free, 512 needed"),
-        (3, 4, 1.5, "has 2.5 vcpu free, 3 needed"),
-        (1, 4, 5, "has 0 vcpu free, 1 needed"),
+        (3, 4, 1.5, "has 2.5 vCPU free, 3 needed"),
+        (1, 4, 5, "has 0 vCPU free, 1 needed"),
     ],
 )
 def test_the_first_insufficient_resource_is_reported(ask: Any, has: Any, used: float | None, text: str | None):
@@ -123,7 +123,7 @@ def test_the_first_insufficient_resource_is_reported(ask: Any, has: Any, used: f
 
 
 def test_the_first_job_of_a_group_needs_capacity_for_the_whole_group():
-    assert rejection_reason(a_request(ask=1, room=vcpu(6)), a_node(has=4)) == "has 4 vcpu free, 6 needed"
+    assert rejection_reason(a_request(ask=1, room=vcpu(6)), a_node(has=4)) == "has 4 vCPU free, 6 needed"
 
 
 @pytest.mark.req("P63")
@@ -210,7 +210,7 @@ ALL_REJECTIONS = (
     ("excluded", "is excluded: recovering from this node"),
     ("schedulable", "is not ready"),
     ("labels", "lacks label gpu"),
-    ("fits", "has 3 vcpu free, 9 needed"),
+    ("fits", "has 3 vCPU free, 9 needed"),
     ("ports", "has port 80/tcp in use"),
     ("exclusive", "is in use by other jobs, but exclusive use is required"),
     ("separate", "is excluded: the job must avoid ch/primary/x"),
@@ -245,7 +245,7 @@ def test_a_migrating_job_holds_capacity_on_both_nodes():
     fleet = a_fleet(a_node("a"), a_node("b"), claims=[a_claim("a", ask=3), a_claim("b", ask=3)])
     request = a_request(ask=2)
     assert [rejection.text for rejection in plan(request, fleet, ONE_TIER).rejections] == [
-        "has 1 vcpu free, 2 needed"
+        "has 1 vCPU free, 2 needed"
     ] * 2
 
 

@@ -62,7 +62,7 @@ def test_a_full_tier_falls_through_to_the_next():
 def test_with_all_tiers_exhausted_there_is_no_capacity():
     fleet = a_fleet(*in_tier("near", "a", has=1), *in_tier("far", "b", has=1))
     assert outcome_of(a_request(ask=2), fleet, TWO_FIXED) == Unschedulable(
-        "no node fits: 2 nodes have 1 vcpu free, 2 needed", "noCapacityInAnyPool"
+        "no node fits: 2 nodes have 1 vCPU free, 2 needed", "noCapacityInAnyPool"
     )
 
 
@@ -125,10 +125,10 @@ def test_an_elastic_tier_reports_that_provisioning_is_disabled():
 def test_each_tier_reports_why_it_launches_no_instance():
     fleet = a_fleet(*in_tier("reserved", "a", "b"))
     result = plan(a_request(ask=6), fleet, CLOUD)
-    xlarge = "an empty m5.xlarge has 4 vcpu free, 6 needed"
+    xlarge = "an empty m5.xlarge has 4 vCPU free, 6 needed"
     assert [tier.no_machine for tier in result.tiers] == [
-        f"it is at its node limit (2 of 2); an empty m5.large has 2 vcpu free, 6 needed; {xlarge}",
-        f"{xlarge}; an empty g4dn.xlarge has 4 vcpu free, 6 needed",
+        f"it is at its node limit (2 of 2); an empty m5.large has 2 vCPU free, 6 needed; {xlarge}",
+        f"{xlarge}; an empty g4dn.xlarge has 4 vCPU free, 6 needed",
     ]
     assert plan(a_request(ask=6), a_fleet(a_node("a")), ONE_TIER).tiers[0].no_machine == "fixed"
 
@@ -136,7 +136,7 @@ def test_each_tier_reports_why_it_launches_no_instance():
 def test_a_job_that_must_join_its_group_launches_no_instance():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), claims=[a_claim("a", "ch/primary/origin")])
     result = plan(a_request(ask=1, together=["ch/primary/origin"]), fleet, CLOUD)
-    assert result.answer == Unschedulable("no node fits: 1 node has 0 vcpu free, 1 needed")
+    assert result.answer == Unschedulable("no node fits: 1 node has 0 vCPU free, 1 needed")
     assert result.tiers[0].no_machine == "the job must run with ch/primary/origin on a"
 
 
@@ -286,7 +286,7 @@ def test_a_node_in_a_later_tier_wins_over_a_second_chance():
 
 def test_a_failed_second_chance_reports_why_the_old_node_does_not_fit():
     assert outcome_of(a_request(ask=9, **FAILED_PROCESS), a_fleet(a_node("a"))) == Unschedulable(
-        "no node fits: 1 node has 4 vcpu free, 9 needed"
+        "no node fits: 1 node has 4 vCPU free, 9 needed"
     )
 
 

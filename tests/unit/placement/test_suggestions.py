@@ -30,9 +30,9 @@ def test_the_ultra_hd_example():
     )
     request = a_request("ultra-hd/primary/encode", 6, pool="local", labels={"rmctl/cap.nvenc": "*"})
     assert would_fit(request, fleet, ONE_TIER) == (
-        Suggestion("the job requested 2.5 vcpu (it would run on node-c)", "rmctl edit bundle/ultra-hd"),
+        Suggestion("the job requested 2.5 vCPU (it would run on node-c)", "rmctl edit bundle/ultra-hd"),
         Suggestion(
-            "a node with 8 vcpu and nvenc joined pool local",
+            "a node with 8 vCPU and nvenc joined pool local",
             "rmctl node join node-d --capacity 8 --capability nvenc --pool local",
         ),
     )
@@ -42,7 +42,7 @@ def test_suggests_editing_an_oversized_node_service():
     fleet = a_fleet(a_node("m1", has=2), a_node("m2", has=8))
     request = a_request("fat/primary/m1", 6, pin="m1", service=True)
     assert would_fit(request, fleet, ONE_TIER) == (
-        Suggestion("the job requested 2 vcpu (it would run on m1)", "rmctl edit node-service/fat"),
+        Suggestion("the job requested 2 vCPU (it would run on m1)", "rmctl edit node-service/fat"),
     )
 
 
@@ -60,13 +60,13 @@ def test_suggests_the_largest_request_that_fits():
     fleet = a_fleet(a_node("a", vcpu(3, 0, 64)), a_node("b", vcpu(2, 0, 512)))
     assert (
         texts(a_request(ask=vcpu(4, 0, 512)), fleet)[0]
-        == "the job requested 3 vcpu and 64 MiB of memory (it would run on a)"
+        == "the job requested 3 vCPU and 64 MiB of memory (it would run on a)"
     )
 
 
 def test_suggests_a_smaller_request_for_the_whole_group():
     request = a_request(ask=1, room=vcpu(6), together=["ch/primary/origin"])
-    assert texts(request, a_fleet(a_node("a")))[0] == "its group requested 4 vcpu (it would run on a)"
+    assert texts(request, a_fleet(a_node("a")))[0] == "its group requested 4 vCPU (it would run on a)"
 
 
 def test_does_not_suggest_a_zero_request():
@@ -84,7 +84,7 @@ def test_suggests_ways_to_resolve_a_port_conflict():
     assert would_fit(a_request(ports=("8101/tcp",)), fleet, ONE_TIER) == (
         Suggestion("hello/primary/web was removed from a (it holds 8101/tcp)"),
         Suggestion(
-            f"a node with 1 vcpu joined pool {POOL} with its own address",
+            f"a node with 1 vCPU joined pool {POOL} with its own address",
             f"rmctl node join a-1 --capacity 1 --pool {POOL} --address ADDRESS",
         ),
         Suggestion("the job did not need port 8101/tcp (it would run on a)", EDIT),
@@ -124,7 +124,7 @@ def test_a_suggested_node_has_the_required_zone_and_labels():
     request = a_request(ask=3, same_zone="hard", peers=["ch/primary/x"], labels={"disk": "ssd"})
     suggestion = would_fit(request, fleet, ONE_TIER)[-1]
     assert suggestion == Suggestion(
-        f"a node with 4 vcpu and disk=ssd in z joined pool {POOL}",
+        f"a node with 4 vCPU and disk=ssd in z joined pool {POOL}",
         f"rmctl node join web-10 --capacity 4 --label disk=ssd --zone z --pool {POOL}",
     )
 
@@ -134,8 +134,8 @@ def test_suggests_expanding_an_elastic_tier():
     tier = TierPolicy(name="on-demand", kind="aws", elastic=True, shapes=(small,))
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
     assert would_fit(a_request(ask=6), a_fleet(), policy) == (
-        Suggestion("the job requested 4 vcpu (it would run on a new m5.xlarge in on-demand)", EDIT),
-        Suggestion("tier on-demand offered 6 vcpu or more", f"rmctl edit pool/{POOL}"),
+        Suggestion("the job requested 4 vCPU (it would run on a new m5.xlarge in on-demand)", EDIT),
+        Suggestion("tier on-demand had an instance type with at least 6 vCPU", f"rmctl edit pool/{POOL}"),
     )
     capped = replace(policy, tiers=(replace(tier, max_nodes=1),))
     full = a_fleet(a_node("a", 2, tier="on-demand"), claims=[a_claim("a", ask=2)])
@@ -173,7 +173,7 @@ def test_computing_suggestions_does_not_modify_the_fleet():
 
 def test_a_node_short_of_an_unrequested_resource_is_still_a_candidate():
     fleet = a_fleet(a_node("a", vcpu(4, 0, 0)), claims=[a_claim("a", ask=vcpu(1, 0, 64))])
-    assert texts(a_request(ask=4), fleet)[0] == "the job requested 3 vcpu (it would run on a)"
+    assert texts(a_request(ask=4), fleet)[0] == "the job requested 3 vCPU (it would run on a)"
 
 
 def test_suggests_fewer_devices_or_a_looser_topology():

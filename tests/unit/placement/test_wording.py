@@ -16,7 +16,7 @@ def message_for(request, fleet):
 def test_reasons_are_grouped_with_the_most_common_first():
     fleet = a_fleet(a_node("a", 1), a_node("b", no_schedule=("cordoned",)), a_node("c", 1))
     assert (
-        message_for(a_request(ask=3), fleet) == "no node fits: 2 nodes have 1 vcpu free, 3 needed; 1 node is cordoned"
+        message_for(a_request(ask=3), fleet) == "no node fits: 2 nodes have 1 vCPU free, 3 needed; 1 node is cordoned"
     )
 
 
@@ -24,7 +24,7 @@ def test_reasons_are_grouped_with_the_most_common_first():
 def test_equally_common_reasons_are_sorted_alphabetically():
     fleet = a_fleet(a_node("a", no_schedule=("unhealthy",)), a_node("b", no_schedule=("cordoned",)), a_node("c", 1))
     assert message_for(a_request(ask=3), fleet) == (
-        "no node fits: 1 node has 1 vcpu free, 3 needed; 1 node is cordoned; 1 node is unhealthy"
+        "no node fits: 1 node has 1 vCPU free, 3 needed; 1 node is cordoned; 1 node is unhealthy"
     )
 
 
@@ -34,13 +34,13 @@ def test_equally_common_reasons_are_sorted_alphabetically():
 )
 def test_at_most_five_reasons_and_the_other_nodes_are_counted(nodes, rest):
     fleet = a_fleet(*(a_node(f"n{size}", size) for size in range(1, nodes + 1)))
-    clauses = [f"1 node has {size} vcpu free, 9 needed" for size in range(1, 6)]
+    clauses = [f"1 node has {size} vCPU free, 9 needed" for size in range(1, 6)]
     assert message_for(a_request(ask=9), fleet) == "no node fits: " + "; ".join([*clauses, rest])
 
 
 @pytest.mark.req("PA20")
 def test_one_node_is_singular():
-    assert message_for(a_request(ask=9), a_fleet(a_node("a"))) == "no node fits: 1 node has 4 vcpu free, 9 needed"
+    assert message_for(a_request(ask=9), a_fleet(a_node("a"))) == "no node fits: 1 node has 4 vCPU free, 9 needed"
 
 
 @pytest.mark.req("P134")

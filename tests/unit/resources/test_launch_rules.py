@@ -129,8 +129,8 @@ def test_valid_settings_get_neither_an_error_nor_a_warning(spec: PoolSpec) -> No
         (
             pool("oci", {"candidateInstanceTypes": [{**FLEX, "memoryMiB": 65_536}]}),
             (
-                "candidateInstanceTypes[0].memoryMiB: instances may have less than 65536: oci allows at most "
-                "64 GB with 2 vCPU, part of which the kernel uses; lower it, or raise totalCapacity"
+                "candidateInstanceTypes[0].memoryMiB: 65536 MiB may exceed the instance's memory (oci allows at most "
+                "64 GB with 2 vCPU, part of which the kernel uses); lower it, or raise totalCapacity"
             ),
         ),
     ],

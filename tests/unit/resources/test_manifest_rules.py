@@ -121,7 +121,7 @@ def pool(*tiers: dict[str, Any]) -> PoolSpec:
         ({"machine": {**MACHINE, "labels": {"disk": "a b"}}}, f'machine.labels: {VALUE_RULE}, got "disk=a b"'),
         (
             {"machine": {**MACHINE, "labels": {"rmctl/x": "1"}}},
-            'machine.labels: keys that start with rmctl/ are reserved, got "rmctl/x=1"',
+            'machine.labels: the rmctl/ prefix is reserved for system labels, got "rmctl/x=1"',
         ),
         ({"machine": {**MACHINE, "tags": {"": "x"}}}, "machine.tags: keys must not be empty"),
         (

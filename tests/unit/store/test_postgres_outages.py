@@ -253,7 +253,7 @@ def test_a_read_fails_if_no_connection_becomes_free(tmp_path: Path) -> None:
         pool.submit(hold)
         holding.wait()
         try:
-            with pytest.raises(Failed, match="no connection to the database became free within 2 s"):
+            with pytest.raises(Failed, match="no database connection became available within 2 s"):
                 count(store)
         finally:
             release.set()

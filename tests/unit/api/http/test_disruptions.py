@@ -151,11 +151,11 @@ def test_evicting_all_jobs_of_an_entry_is_an_outage_even_with_free_capacity(site
 
 def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) -> None:
     site.run(DUMP, "a")
-    assert drain_outcomes(site.drain("a")) == [(None, True, "is running to completion; waiting up to 10m")]
+    assert drain_outcomes(site.drain("a")) == [(None, True, "has not completed yet; waiting up to 10m")]
     (job,) = site.drain("a", timeoutMs=5000, **FORCE)["jobs"]
     assert (
         job["warning"]
-        == "is running to completion: it will be evicted if it is still running after 5s, and will not be rerun"
+        == "is a run-to-completion job: it will be evicted if it is still running after 5s, and will not be rerun"
     )
 
 
@@ -244,7 +244,9 @@ def test_a_plan_warns_that_an_unschedulable_change_leaves_the_old_instance_runni
 def test_a_plan_warns_that_a_change_waits_for_the_current_run(site: Site) -> None:
     site.run(DUMP, "a")
     planned = site.plan({**DUMP, "env": {"V": "2"}})
-    assert warnings(planned) == ["w/primary/dump is running to completion, and would be updated only after it finishes"]
+    assert warnings(planned) == [
+        "w/primary/dump is a run-to-completion job and would be updated only after it finishes"
+    ]
 
 
 def test_why_shows_a_deferral_and_the_permit_that_it_waits_for(site: Site) -> None:

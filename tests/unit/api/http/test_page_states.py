@@ -167,4 +167,4 @@ def test_a_page_shows_the_describe_fields_and_the_generic_fields(served):
     facts = {path: served.client.get(path).json()["facts"] for path in (WEB, "/ui/template/big")}
     described = served.get("jobs/ch-1.primary.web/why")["facts"]
     assert facts[WEB][: len(described)] == [{"title": fact["label"], "text": fact["text"]} for fact in described]
-    assert {"title": "Requests", "text": "2 vcpu"} in facts["/ui/template/big"]
+    assert {"title": "Requests", "text": "2 vCPU"} in facts["/ui/template/big"]

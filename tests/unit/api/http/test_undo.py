@@ -301,7 +301,7 @@ def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
         (UndoRequest(SITE, to=9), "generation 9 is not in the history; available generations: 1"),
         (UndoRequest(SITE, to=1, expected_generation=1), "is now at generation 2, so it was not reverted"),
         (UndoRequest(Ref("job", "site.primary.web", "default")), "is managed by its bundle"),
-        (UndoRequest(Ref("drain", "n")), "a drain has no history and cannot be undone"),
+        (UndoRequest(Ref("drain", "n")), "drains have no history and cannot be undone"),
         (UndoRequest(Ref("pool", "local")), "has no earlier generation"),
         (
             UndoRequest(Ref("bundle", "x", "default")),

@@ -117,8 +117,8 @@ def test_a_pool_report_and_page_list_tiers_and_launch_backoffs(store: Store) -> 
 @pytest.mark.parametrize(
     ("seconds", "spec", "message"),
     [
-        (600, {}, "it will be terminated in 8m20s: tier spot has idleSeconds 600"),
-        (0, {}, "it will be kept: tier spot has idleSeconds 0"),
+        (600, {}, "it will be terminated in 8m20s: tier spot sets idleSeconds to 600"),
+        (0, {}, "it will be kept: tier spot sets idleSeconds to 0"),
         (600, {"spare": {}}, "it will be kept as a spare"),
     ],
 )

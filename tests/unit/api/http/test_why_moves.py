@@ -148,7 +148,9 @@ def test_a_job_that_blocks_a_drain_reports_the_reason(moved: MigrationHarness) -
     stuck = DrainedJob(job_id="b/primary/web", status="stuck", reason="no node fits")
     waiting = condition("Ready", False, "Waiting", "waits, until noon: b/primary/web: no node fits")
     moved.put(DRAIN, {"node": "node-a"}, waiting, phase="waiting", jobs=(stuck,))
-    assert sections(moved.why(JOB))["Must leave its node due to"] == (("drain/node-a", "stuck", "no node fits"),)
+    assert sections(moved.why(JOB))["The job must move off its node because of"] == (
+        ("drain/node-a", "stuck", "no node fits"),
+    )
     report = moved.why(DRAIN)
     assert report.sentence.startswith("drain/node-a waits, until noon")
     assert report.steps == ("rmctl drain node-a --force --reason TEXT", "rmctl uncordon node-a")
