@@ -7,7 +7,7 @@ from typing import NamedTuple
 RESOURCES = ("vcpu", "cores", "memory")
 SCALE = 1 << 20
 ResourceVector = tuple[int, ...]
-"""Amounts per resource, then per device class. Resources that are not requested may be 0 or omitted."""
+"""One amount per entry in RESOURCES, followed by one per device class. Unrequested amounts may be 0 or omitted."""
 
 
 class Amounts(NamedTuple):
@@ -24,7 +24,10 @@ class Amounts(NamedTuple):
         return Amounts(self[0] - other[0], self[1] - other[1], self[2] - other[2])
 
     def covers(self, asked: Amounts) -> bool:
-        """Return True if every requested amount is available. Resources that are not requested may be overcommitted."""
+        """Return True if these amounts are at least as large as the requested ones.
+
+        A resource that is not requested is ignored, even if it is overcommitted.
+        """
         return all(have >= want for have, want in zip(self, asked, strict=True) if want)
 
 
@@ -34,7 +37,8 @@ NOTHING = Amounts()
 def mean_utilization(requested: ResourceVector, used: ResourceVector, capacity: ResourceVector) -> int:
     """Return the node's mean utilization of the requested resources after placement, from 0 to SCALE.
 
-    The request must fit. The sum is an exact fraction that is rounded down only once, so equal means compare equal.
+    The request must fit on the node. The mean is computed as an exact fraction and rounded down only at the end, so
+    nodes with the same utilization always get the same result.
     """
     numerator, denominator, count = 0, 1, 0
     for want, taken, total in zip(requested, used, capacity, strict=True):

@@ -81,7 +81,10 @@ def _call_picker(
     free: list[int],
     want: DeviceRequest,
 ) -> tuple[int, ...]:
-    """Call the plugin's picker, unless the candidates leave no choice. Raises PluginFailed."""
+    """Ask the plugin's picker to choose devices, and return their indexes. Raises PluginFailed.
+
+    The picker is not called if exactly the requested number of devices is eligible.
+    """
     labels = {key: node.label(key) for key in want.keys}
     eligible = tuple(bits(candidates(board.layout, tuple(free), ask, labels)))
     if len(eligible) < ask.count:
@@ -109,7 +112,10 @@ def _no_devices(ask: Ask) -> str:
 def granted_devices(
     request: Request, node: NodeView, *, binpack: bool, plugins: PluginRun | None = None
 ) -> tuple[Granted, ...]:
-    """Return the job's own devices, excluding those of its group. Empty if the request does not fit."""
+    """Return the devices that the job would get on this node, or an empty tuple if the request does not fit.
+
+    Devices that were requested on behalf of the job's co-located group are not included.
+    """
     want, board = request.want, node.board
     if want is None or board is None:
         return ()
@@ -158,7 +164,7 @@ def claim_for(
     devices: tuple[Granted, ...] = (),
     inside: ReservationShare | None = None,
 ) -> Claim:
-    """Build the request's claim on a node. It covers the job's own amounts, not those of its group."""
+    """Build the request's claim on a node. It covers only this job's resources, not those of its co-located group."""
     end = request.end if inside is None else inside.end
     return Claim(
         allocation,

@@ -20,9 +20,9 @@ class PlanContext(NamedTuple):
     """Nodes that host a member of the co-located group, or None if no member has been placed yet."""
     group_reason: str
     zones: tuple[tuple[str, frozenset[str]], ...]
-    """Each placed peer, paired with the zones of its claims."""
+    """Each peer job that has already been placed, paired with the zones that it is running in."""
     peer_zones: frozenset[str]
-    """Named zones that contain a placed peer."""
+    """The zones in which peer jobs are running, excluding the unknown zone ""."""
     plugins: PluginRun | None = None
     """None if no plugins are configured."""
     services: tuple[Service, ...] = ()

@@ -23,7 +23,10 @@ Criterion = Callable[[Request, NodeView, PlanContext], int]
 
 
 def ranking_key(ranking: Ranking, request: Request, node: NodeView, context: PlanContext) -> tuple[int, ...]:
-    """Return one weighted sum per level. The greater tuple is the better node; callers break ties by name."""
+    """Return the node's ranking key, which holds the weighted sum of its scores for each ranking level.
+
+    A node with a greater key is better. Callers break ties by node name.
+    """
     node = node.over(request)
     key = []
     for level in ranking.levels:
@@ -60,14 +63,20 @@ def _scales(levels: tuple[Level, ...]) -> tuple[tuple[str, int], ...]:
 
 
 def violations(request: Request, node: NodeView) -> tuple[str, ...]:
-    """Return the resilience flags that this node would violate. Only backup replicas can violate them."""
+    """Return the resilience flags (sameNode, sameAz, sameCloud) that placing the job on this node would violate.
+
+    The flags keep a backup replica away from its primary, so the result is empty for any other job.
+    """
     if request.role != "backup":
         return ()
     return find_violated_flags(request, node.name, node.zone, node.cloud)
 
 
 def find_violated_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
-    """Return the resilience flags violated by these failure domains. `name` is None for a new instance."""
+    """Return the resilience flags that a backup replica would violate on this node, in this zone and cloud.
+
+    `name` is the node's name, or None for an instance that has not been launched yet.
+    """
     forbid = request.forbid
     flags = (
         ("sameNode", name in forbid.nodes),
@@ -78,7 +87,10 @@ def find_violated_flags(request: Request, name: str | None, zone: str, cloud: st
 
 
 def resilience(request: Request, node: NodeView, context: PlanContext) -> int:
-    """Deduct a third per violated flag, and up to a third for sibling jobs that already run on the node."""
+    """Prefer nodes that are unlikely to fail together with the job's primary replica or its sibling jobs.
+
+    Each violated resilience flag costs a third of the score. Siblings on the same node cost up to another third.
+    """
     score = (3 - len(violations(request, node))) * SCALE // 3
     if not request.members:
         return score
@@ -131,7 +143,10 @@ def spread(request: Request, node: NodeView, context: PlanContext) -> int:
 
 
 def topology(request: Request, node: NodeView, context: PlanContext) -> int:
-    """Score the worst link among the job's devices. The score is neutral if there are no links or one is unknown."""
+    """Prefer nodes on which the job's devices are well connected, judging by the slowest link between them.
+
+    The score is neutral if the job needs no linked devices, or if any link's type is unknown.
+    """
     return devices_on(request, node, binpack=context.tier.packing == "binpack", plugins=context.plugins).score
 
 

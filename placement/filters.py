@@ -40,7 +40,10 @@ def list_rejections(request: Request, node: NodeView, context: PlanContext) -> t
 
 
 def may_host(request: Request, node: NodeView) -> bool:
-    """Run only the filters that need no context. False means that the node would definitely be rejected."""
+    """Quickly check whether the node might accept the request, using only the filters that need no plan context.
+
+    False means that the node would definitely be rejected. True does not guarantee that the request fits.
+    """
     node, unused = node.over(request), cast("PlanContext", None)
     return all(rule(request, node, unused) is None for rule in (pin, schedulable, reserved, labels, fits, ports))
 
@@ -84,10 +87,10 @@ def excluded(request: Request, node: NodeView, context: PlanContext) -> str | No
 
 
 def schedulable(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    """Reject the node for the first NoSchedule reason that the request does not tolerate.
+    """Reject the node if it has a NoSchedule reason that the request does not tolerate, and report the first one.
 
-    A request tolerates a dedication to its own tenant. A whole-node lease tolerates everything except dedications and
-    drains, and a node service tolerates everything except an unusable node.
+    Any request may use a node that is dedicated to the request's tenant. A whole-node lease is blocked only by a drain,
+    or by a dedication to another tenant. A node service is blocked only if the node is unusable.
     """
     for reason in node.no_schedule:
         if request.service and reason not in UNUSABLE:
@@ -100,7 +103,7 @@ def schedulable(request: Request, node: NodeView, context: PlanContext) -> str |
 
 
 def accepts_some_tenant(no_schedule: Sequence[str]) -> bool:
-    """Return True if some tenant could use the node: it has no NoSchedule reasons, or only a single dedication."""
+    """Return True if a node with these NoSchedule reasons is open to all tenants, or is dedicated to exactly one."""
     return not no_schedule or (len(no_schedule) == 1 and no_schedule[0].startswith(DEDICATED))
 
 
@@ -176,7 +179,10 @@ def together(request: Request, node: NodeView, context: PlanContext) -> str | No
 
 
 def zone(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    """Require every placed peer to have a claim in this node's zone. A migrating peer may be in two zones."""
+    """If `sameAz` is hard, reject the node unless every peer that has been placed is running in the node's zone.
+
+    A migrating peer may be in two zones, in which case either zone is accepted.
+    """
     if request.same_zone != "hard":
         return None
     for owner, zones in context.zones:

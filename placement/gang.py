@@ -23,13 +23,17 @@ class Gang(NamedTuple):
     members: tuple[Placed, ...]
     reason: str = ""
     domain: str | None = None
-    """The domain shared by all members, if any."""
+    """The value of the domain label that all the members' nodes share, or None if the gang is not in one domain."""
 
 
 def gang(
     request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int, domain: str = FABRIC, seed: Seed = None
 ) -> Gang:
-    """Place a gang in one domain if possible, otherwise across a small number. Does not modify the fleet view."""
+    """Place all `size` members of a gang, or none of them. The fleet view is not modified.
+
+    `domain` is the key of a node label that groups nearby nodes. The members are placed within a single such domain if
+    possible, and otherwise across a small number of domains.
+    """
     candidates = [
         candidate
         for value in _list_domains(request, fleet, domain)

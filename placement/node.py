@@ -44,7 +44,7 @@ class Claim(NamedTuple):
     inside: bool = False
     """True for a job's claim that uses part of a reservation."""
     holder: str | None = None
-    """The jobs that may use the reservation: PROJECT/BUNDLE, or PROJECT/BUNDLE.ROLE.JOB for a single job."""
+    """For a reservation's claim, the jobs that may use it: PROJECT/BUNDLE, or PROJECT/BUNDLE.ROLE.JOB for one job."""
     service: bool = False
     """True for a node service's claim, which does not make the node count as in use."""
 
@@ -67,7 +67,7 @@ class Spare(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
-    """A node's properties and claims. `capacity` is the total times utilizationCap, rounded down."""
+    """A node's properties and claims. `capacity` is the node's total resources times `utilizationCap`, rounded down."""
 
     name: str
     pool: str
@@ -85,14 +85,14 @@ class NodeView:
     board: NodeDevices | None = None
     """The node's devices, or None if it has none."""
     services: tuple[Claim, ...] = ()
-    """Claims that node services will make on this node. Their amounts and ports are set aside until then."""
+    """The claims that node services are expected to make on this node. Other jobs cannot use that capacity."""
     claims: Mapping[str, Claim] = field(default_factory=dict)
     used: Amounts = field(init=False, repr=False, compare=False)
     taken_ports: frozenset[str] = field(init=False, repr=False, compare=False)
     owners: frozenset[str] = field(init=False, repr=False, compare=False)
     """The owners of all claims, excluding node services."""
     holders: frozenset[str] = field(init=False, repr=False, compare=False)
-    """Owners that use the node exclusively, alone or with their group."""
+    """The jobs that have exclusive use of the node, either alone or together with their co-located group."""
     free_units: tuple[int, ...] = field(init=False, repr=False, compare=False)
     """Each device's free units after subtracting all bookings, regardless of their time windows."""
     timed: bool = field(init=False, repr=False, compare=False)
@@ -100,7 +100,7 @@ class NodeView:
     seen: Any = field(init=False, repr=False, compare=False)
     """Cache for `over`: the most recent window and its result."""
     stamp: object = field(init=False, repr=False, compare=False)
-    """An identity token that is preserved by copies that change only the claims."""
+    """A token that is shared by views of this node that differ only in their claims. Used as a cache key."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "stamp", object())
@@ -120,9 +120,10 @@ class NodeView:
         put(self, "seen", None)
 
     def awaited(self) -> tuple[Claim, ...]:
-        """Return the pending node service claims that would fit once other jobs have left.
+        """Return the claims to set aside for node services that have not been placed on this node yet.
 
-        Nothing is set aside for a service that is too large for the node, or whose port is in use.
+        Capacity is set aside even if ordinary jobs are currently using it. Nothing is set aside for a service that
+        would not fit alongside the node's other services, or whose port is in use.
         """
         if not self.services:
             return ()
@@ -146,9 +147,9 @@ class NodeView:
         return self.capacity.minus(self.used)
 
     def over(self, request: Request) -> NodeView:
-        """Return a view of the node that counts only the claims overlapping the request's window.
+        """Return a view of the node that counts only the claims that overlap the request's time window.
 
-        If the request starts immediately, claims of jobs that have overrun their window are counted too.
+        If the request starts immediately, it also counts jobs that are still running after their reservation ended.
         """
         if request.service and self.services:
             return self.without_awaited().over(request)
@@ -182,7 +183,7 @@ class NodeView:
 
     @property
     def odd(self) -> bool:
-        """Whether any timed claim holds something other than devices."""
+        """Whether a claim with a start or end time holds more than just devices, such as CPU, memory or ports."""
         if not self.timed:
             return False
         timed = (claim for claim in self.claims.values() if claim.timed)
@@ -190,7 +191,7 @@ class NodeView:
 
     @property
     def free_always(self) -> tuple[int, ...]:
-        """Each device's free units after subtracting only the untimed bookings."""
+        """Each device's free units, ignoring the claims that have a start or end time."""
         if not self.timed or self.board is None:
             return self.free_units
         return _free(self.board, [claim for claim in self.claims.values() if not claim.timed], None, None)

@@ -36,7 +36,10 @@ UNKNOWN_TIER = TierPolicy(name="")
 
 
 def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None) -> Plan:
-    """Plan one request and account for every node. With a `seed`, the ranking may break near-ties at random."""
+    """Place one request by checking nodes one by one, and record why each was accepted or rejected.
+
+    If a `seed` is given and the ranking allows it, the node is picked at random from among the best few.
+    """
     if policy.archived:
         return Plan(Unschedulable(ARCHIVED), len(fleet.pool(request.pool)))
     survey = FullScan(request, fleet, policy, seed)
@@ -140,10 +143,14 @@ class Cascade:
         self.chances = request.second_chance & request.excluded.keys()
         self.with_second_chances = with_second_chances(request)
         self.special_choice: Ranked | None = None
-        """A node chosen without searching its tier: either from a reservation or as a second chance."""
+        """The chosen node, if it came from a reservation or from retrying an excluded node, not from a tier search."""
 
     def solve(self) -> Placed | Provision | None:
-        """Return a placement or an instance to launch, or None if there is neither. Reservations are tried first."""
+        """Return the node to use or the instance to launch, or None if the request is unschedulable.
+
+        The job's reservations are tried before the tiers. For a backup replica, the search first looks for an option
+        that violates no resilience flags, and accepts violations only if there is none.
+        """
         if self.request.role == "backup" and any(self.request.forbid):
             result = self._use_reservation(compliant=True) or self._try_tiers(compliant=True)
             if result is not None:
@@ -151,7 +158,10 @@ class Cascade:
         return self._use_reservation(compliant=False) or self._try_tiers(compliant=False)
 
     def _use_reservation(self, *, compliant: bool) -> Placed | None:
-        """Return the best placement in one of the job's reservations. Second-chance nodes are allowed."""
+        """Return the best placement within one of the job's reservations, or None if it fits in none of them.
+
+        Excluded nodes are allowed here if the request lists them in `second_chance`.
+        """
         request, candidates = self.with_second_chances, list[tuple[Ranked, ReservedShare, TierPolicy]]()
         for share in reserved_shares(request, self.fleet):
             tier = next((tier for tier in self.policy.tiers if tier.name == share.node.tier), None)
@@ -168,7 +178,10 @@ class Cascade:
         return Placed(best.node, tier.name, best.violated, devices, share.inside)
 
     def _try_tiers(self, *, compliant: bool) -> Placed | Provision | None:
-        """Return the first option with the fewest violated flags. Existing nodes are preferred over new instances."""
+        """Search the tiers in order, and return the first option that violates the fewest resilience flags.
+
+        If that option is a new instance, or there is none, the request's second-chance nodes are tried first.
+        """
         best = None
         for option in self._find_in_tiers(compliant=compliant):
             if best is None or len(option.violated) < len(best.violated):
@@ -180,7 +193,10 @@ class Cascade:
         return self._give_second_chance(compliant=compliant) or best
 
     def _find_in_tiers(self, *, compliant: bool) -> Iterator[Placed | Provision]:
-        """Yield each tier's best node, then the instance it could launch unless that node violates no flags."""
+        """Yield the options in tier order: each tier's best existing node, and then the instance that it could launch.
+
+        A tier's new instance is omitted if its best existing node violates no resilience flags.
+        """
         for tier in self.policy.tiers:
             best = self.finder.best(tier, compliant=compliant)
             if best is not None:
@@ -194,9 +210,9 @@ class Cascade:
                 yield Provision(tier.name, machine.shape, machine.zones, machine.violated)
 
     def _is_undercut(self, machine: NewMachine, tier: TierPolicy) -> bool:
-        """Return True if the instance is a substitute type and a later tier offers a cheaper one.
+        """Return True if this tier can offer only a fallback instance type, and a later tier offers a cheaper type.
 
-        This prevents a small job from getting an oversized instance.
+        Skipping the tier in that case prevents a small job from getting an oversized instance.
         """
         if not (tier.by_price and machine.is_substitute):
             return False
@@ -205,7 +221,10 @@ class Cascade:
         return any(isinstance(offer, NewMachine) and machine.is_undercut_by(offer) for offer in offers)
 
     def _give_second_chance(self, *, compliant: bool) -> Placed | None:
-        """Retry excluded nodes before launching an instance or declaring the request unschedulable."""
+        """Try the excluded nodes that the request lists in `second_chance`, and return None if none of them fits.
+
+        This is the last resort before launching an instance or declaring the request unschedulable.
+        """
         for tier in self.policy.tiers if self.chances else ():
             nodes = find_nodes(self.chances, self.fleet, self.request.pool, tier)
             feasible = rank_nodes(
@@ -231,7 +250,7 @@ class Cascade:
 
 
 class NodeFinder(Protocol):
-    """Searches one tier on behalf of the cascade, either node by node or through an index."""
+    """Finds the options within a single tier for `Cascade`, either by checking every node or by using an index."""
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
         """Return the best node. If `compliant` is set, it must not violate any resilience flag."""
@@ -245,7 +264,10 @@ class NodeFinder(Protocol):
 
 
 def final_rejection(node: NodeView, cascade: Cascade, context: PlanContext) -> Rejection:
-    """Return the reason a node is rejected in its own tier, even after a second chance."""
+    """Return the rejection to report for this node when the request is unschedulable.
+
+    Second-chance nodes have been retried by then, so they report why the retry failed rather than their exclusion.
+    """
     tier = next((tier for tier in cascade.policy.tiers if tier.name == node.tier), UNKNOWN_TIER)
     rejection = first_rejection(cascade.with_second_chances, node, context._replace(tier=tier))
     return rejection or Rejection(node.name, "tier", outside_tiers(node.tier))
@@ -260,7 +282,10 @@ def with_second_chances(request: Request) -> Request:
 
 
 def choose_node(candidates: list[Ranked], ranking: Ranking, seed: Seed) -> Ranked:
-    """Return the best node, or a random pick among the nodes that tie with it on all but the last level."""
+    """Choose a node from the candidates, which must be sorted best first.
+
+    If the ranking's `top_n` is 1, this is the first candidate. Otherwise it is a random pick from `equal_to_best`.
+    """
     if ranking.top_n == 1:
         return candidates[0]
     ties = equal_to_best(candidates, ranking)
@@ -268,7 +293,10 @@ def choose_node(candidates: list[Ranked], ranking: Ranking, seed: Seed) -> Ranke
 
 
 def equal_to_best(candidates: list[Ranked], ranking: Ranking) -> list[Ranked]:
-    """Return the top N nodes, where N is `top_n`, omitting any that rank below the best before the last level."""
+    """Return the candidates that are close enough to the best one to be picked at random.
+
+    These are among the first `top_n` candidates, and tie with the best one on every ranking level except the last.
+    """
     return [entry for entry in candidates[: ranking.top_n] if entry.key[:-1] == candidates[0].key[:-1]]
 
 

@@ -48,7 +48,7 @@ class Shape:
     closed: str = ""
     """The reason this type cannot currently be launched for any job, or empty."""
     budget: float | None = None
-    """If the type is blocked by its price, the hourly pool budget needed to launch one more instance."""
+    """If this type is too expensive for the pool's budget, the hourly budget that would allow launching it."""
     price: float | None = None
     """The hourly price."""
     zones: tuple[str, ...] | None = None
@@ -67,7 +67,10 @@ class TierPolicy:
     zones: tuple[str, ...] = ()
     max_nodes: int | None = None
     by_price: bool = False
-    """Whether `shapes` is sorted by price. If so, a substitute for an unavailable shape competes with later tiers."""
+    """Whether `shapes` is sorted by price.
+
+    If so, and the cheapest suitable type is unavailable, the next type is used only if no later tier is cheaper.
+    """
     closed: str = ""
     """The reason this tier cannot currently launch an instance for any job, or empty."""
 

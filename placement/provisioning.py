@@ -20,13 +20,13 @@ MAX_NAMED_TYPES = 4
 
 
 class NewMachine(NamedTuple):
-    """The first shape that fits, and the zones where it may be launched."""
+    """The instance type that a tier would launch for a request, and the zones where it may be launched."""
 
     shape: Shape
     zones: tuple[str, ...]
     violated: tuple[str, ...]
     is_substitute: bool = False
-    """True if an earlier shape also fits, but is unavailable."""
+    """True if this type is a fallback, because a type that the tier prefers would fit but is unavailable."""
 
     def is_undercut_by(self, other: NewMachine) -> bool:
         price, other_price = self.shape.price, other.shape.price
@@ -67,7 +67,10 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
 
 
 def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewMachine | None:
-    """Choose the zones, keeping a backup out of its primary's zones if possible. Return None if no zone is allowed."""
+    """Choose the zones in which to launch this instance type, or return None if the request allows none of them.
+
+    A backup replica is kept out of its primary's zones if possible.
+    """
     tier = context.tier
     zones = _allowed_zones(request, context, tier.zones if shape.zones is None else shape.zones)
     if zones is None:
@@ -106,7 +109,10 @@ def shape_rejection(request: Request, shape: Shape, tier: str, services: tuple[S
 
 
 def _allowed_zones(request: Request, context: PlanContext, zones: tuple[str, ...]) -> tuple[str, ...] | None:
-    """Return the zones that a hard zone rule allows. An empty tuple means any zone, and None means no zone."""
+    """Narrow these zones to those that the job's peers are running in, if `sameAz` is hard.
+
+    In both the argument and the result, an empty tuple means any zone. None means that no zone is allowed.
+    """
     if request.same_zone != "hard" or not context.zones:
         return zones
     shared = frozenset.intersection(*(peer_zones for _, peer_zones in context.zones))
@@ -118,10 +124,10 @@ def _wants_gpus(request: Request) -> bool:
 
 
 def _summarize(request: Request, shapes: Sequence[Shape], reasons: Sequence[str]) -> list[str]:
-    """Summarize why none of a tier's instance types can be launched, in a few clauses regardless of their number.
+    """Summarize why none of a tier's instance types can be launched, keeping the message short.
 
-    `reasons` has one entry per shape. For a long list, only the first type that would fit is reported or, failing
-    that, the closest match.
+    `reasons` has one entry per instance type. If there are only a few, all are returned. Otherwise, the summary gives
+    the reason for the first type that would fit but is unavailable or, if none would fit, for the closest match.
     """
     if len(shapes) <= MAX_NAMED_TYPES:
         return list(reasons)
@@ -136,7 +142,11 @@ def _summarize(request: Request, shapes: Sequence[Shape], reasons: Sequence[str]
 
 
 def _closeness(request: Request, shape: Shape) -> tuple[object, ...]:
-    """Sort key that prefers types with devices, if requested, then the first sufficient type, then the largest."""
+    """Return a key that is greater for instance types that come closer to fitting the request.
+
+    In order of importance, the key compares whether the job may use the type at all, its number of devices (if the job
+    needs any), whether it has enough CPU and memory and, if it does not, its size.
+    """
     devices = 0 if shape.board is None or request.want is None else len(shape.board.ids)
     is_large_enough = shape.capacity.covers(request.asked)
     is_eligible = not shape.gpu_only or _wants_gpus(request)

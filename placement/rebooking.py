@@ -19,12 +19,12 @@ from rmctl.placement.result import Placed
 
 
 class CurrentPlacement(NamedTuple):
-    """A member's current node and devices. The devices to retain are listed first."""
+    """The node and devices that one member of a reservation currently holds. Devices in use are listed first."""
 
     node: str
     devices: tuple[str, ...] = ()
     kept: int = 0
-    """The number of leading devices that are in use and should be retained."""
+    """How many entries at the start of `devices` are in use by jobs, and should therefore stay in the booking."""
 
 
 def keep_in_place(
@@ -62,7 +62,11 @@ def _keep_member(request: Request, placement: CurrentPlacement, fleet: FleetView
 
 
 def _views_with_devices(request: Request, node: NodeView, placement: CurrentPlacement) -> Iterator[NodeView]:
-    """Yield views of the node that expose progressively more devices, starting with those already in use."""
+    """Yield views of the node in which more and more devices are available, ending with the unrestricted node.
+
+    The first view offers only the devices that are in use, and later views add the member's other current devices.
+    Taking the first view that fits therefore changes the booking as little as possible.
+    """
     if request.want is not None and node.board is not None and not request.lease:
         view = node.over(request)
         for count in range(max(placement.kept, 1), len(placement.devices) + 1):
@@ -92,8 +96,9 @@ def preempt(
 ) -> Preemption | None:
     """Find a minimal set of reservations to preempt. Returns None if even preempting all of them is not enough.
 
-    `preemptible` maps each reservation to its allocations, including those of the jobs inside it. Earlier entries are
-    preempted last. `leaving` lists the allocations of jobs whose time has expired. `at` is the request's start time.
+    `fits` reports whether the request fits in a given fleet, and `at` is the request's start time. `preemptible` maps
+    each reservation to its allocation ids, including those of its jobs. Reservations listed earlier are spared in
+    preference to later ones. `leaving` lists the allocation ids of jobs whose reservation has already ended.
     """
     scratch = fleet.copy()
     claims = {
@@ -114,9 +119,10 @@ def preempt(
 def _find_conflicting(
     fits: Callable[[FleetView], bool], scratch: FleetView, groups: Sequence[tuple[str, Sequence[Claim]]]
 ) -> list[str]:
-    """Restore each group's claims if the request still fits afterwards, and return the names of the other groups.
+    """Return the names of the groups of claims that must stay removed for the request to fit.
 
-    Earlier groups take precedence. Groups are tested by bisection, since most do not conflict.
+    On entry, none of the claims are in `scratch`. Each group is added back, in order, unless the request would then no
+    longer fit. Most groups do not conflict, so they are added in bulk, and bisected only if the request stops fitting.
     """
     for claim in chain.from_iterable(claims for _, claims in groups):
         scratch.put_claim(claim)

@@ -31,7 +31,10 @@ class Forbid(NamedTuple):
     """The clouds that `zones` belong to."""
 
     def may_share_zone(self, zone: str, cloud: str) -> bool:
-        """Return True if the zones might coincide. An unknown zone, on either side, could be any zone in its cloud."""
+        """Return True if a node in this zone and cloud might be in the same zone as the primary replica.
+
+        If either zone is unknown, it is assumed to match every zone in the same cloud.
+        """
         if zone and zone in self.zones:
             return True
         return cloud in self.zone_clouds and (not zone or "" in self.zones)
@@ -51,7 +54,10 @@ class Request:
     job: str
     amounts: Amounts
     room: Amounts | None = None
-    """The free capacity required, if it differs from `amounts`. A co-located group's first job needs the total."""
+    """The capacity that the node must have free, if that is more than `amounts`.
+
+    The first job of a co-located group needs enough free capacity for the whole group.
+    """
     ports: tuple[str, ...] = ()
     group_ports: tuple[str, ...] = ()
     """The ports of the whole co-located group. Set only for the group's first job."""
@@ -65,15 +71,15 @@ class Request:
     """Excluded nodes to retry before launching an instance or declaring the request unschedulable."""
     exclusive: bool = False
     together: frozenset[str] = frozenset()
-    """Owners that must be on the same node."""
+    """The jobs that must run on the same node as this job."""
     separate: frozenset[str] = frozenset()
-    """Owners that must be on different nodes."""
+    """The jobs that must not run on the same node as this job."""
     members: frozenset[str] = frozenset()
     """Sibling jobs, which should preferably run on different nodes."""
     forbid: Forbid = NO_FORBID
     same_zone: SameZone = "off"
     peers: frozenset[str] = frozenset()
-    """Owners in the same replica of the bundle, used by `same_zone`."""
+    """The jobs in the same replica of the bundle, whose zone this job should share unless `same_zone` is "off"."""
     images: frozenset[str] = frozenset()
     template: str | None = None
     override_reservation: bool = False
@@ -89,11 +95,14 @@ class Request:
     end: float | None = None
     """Resources must be free during [`start`, `end`), in Unix seconds. None means unbounded."""
     at_once: bool = True
-    """True if the job starts as soon as it is placed, and so conflicts with jobs that have overrun their window."""
+    """True if the job starts as soon as it is placed.
+
+    In that case, it cannot use capacity that is held by jobs that are still running after their reservation ended.
+    """
     service: bool = False
     """True for a node service's job, which runs on the `pin` node even if that node accepts no other jobs."""
     holders: frozenset[str] = frozenset()
-    """The holder names that match this job in a reservation: PROJECT/BUNDLE and PROJECT/BUNDLE.ROLE.JOB."""
+    """The names under which a reservation can be held for this job: PROJECT/BUNDLE and PROJECT/BUNDLE.ROLE.JOB."""
     want: DeviceRequest | None = field(init=False, repr=False, compare=False)
     """All devices that must be free, or None if no devices are requested."""
 
@@ -168,7 +177,7 @@ def project_of(owner: str) -> str:
 
 
 def visible_owner_name(request: Request, owner: str) -> str:
-    """Return the owner's display name for this request's messages. Names in other projects are never revealed."""
+    """Return the name to show for another job in this request's messages, hiding it if it is in another project."""
     return spoken(owner) if project_of(owner) == project_of(request.owner) else "a job in another project"
 
 

@@ -1,4 +1,4 @@
-"""Computes a reservation's share of a node, minus what its jobs already use."""
+"""Computes how much of a node's reserved capacity is still available to the reservation's jobs."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ CORDONED = "cordoned"
 
 
 class ReservedShare(NamedTuple):
-    """A reservation's share of one node, presented as a node in its own right."""
+    """The part of a node that a reservation holds, represented as a smaller node so that the usual filters apply."""
 
     node: NodeView
     inside: ReservationShare
 
 
 def reserved_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
-    """Yield the shares of active reservations that apply to the request and hold a resource that it needs."""
+    """Yield the parts of nodes that are currently reserved for this job, one per reservation and node.
+
+    A reservation is skipped if it holds none of the resources that the job needs.
+    """
     groups: dict[tuple[str, str], list[Claim]] = {}
     for claim in fleet.held_for(request.holders) if request.holders else ():
         if claim.reservation is not None and _is_active(claim, request.start):
@@ -41,9 +44,10 @@ def reserved_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShar
 def reserved_share(
     request: Request, node: NodeView, reserved_claims: Sequence[Claim], inside: ReservationShare
 ) -> NodeView:
-    """Return the node as seen by a job in the reservation, with each reserved resource limited to the reserved share.
+    """Return the node as seen by a job that runs in the reservation.
 
-    Jobs that have overrun their window still count against the share.
+    For each resource that the reservation holds, the job can use only what the reservation's other jobs have left.
+    Jobs that are still running past their end time continue to use up capacity.
     """
     names = {claim.allocation for claim in reserved_claims}
     other_claims = {name: claim for name, claim in node.claims.items() if name not in names}
@@ -78,7 +82,11 @@ def reserved_share(
 
 
 def _is_tolerated(reason: str, tenant: str | None, *, lease: bool) -> bool:
-    """Return True for a dedication to the reservation's tenant, or a cordon on a node that it leases in full."""
+    """Return True if jobs in the reservation may ignore this NoSchedule reason.
+
+    They ignore a dedication to the reservation's tenant. If the reservation leases the whole node, they also ignore a
+    cordon.
+    """
     return reason == f"{DEDICATED}{tenant}" or (lease and reason == CORDONED)
 
 

@@ -19,7 +19,7 @@ MAX_REASONS = 20
 
 
 class Placed(NamedTuple):
-    """Use this node. `violated` lists the resilience flags that it violates, for lack of a better node."""
+    """A decision to use an existing node. `violated` lists the resilience flags that could not be satisfied."""
 
     node: str
     tier: str
@@ -98,5 +98,5 @@ def sort_counts(groups: Mapping[str, int]) -> dict[str, int]:
 
 
 def after_lost_races(attempts: int, reason: str) -> str:
-    """Return the message for a request that lost every placement race, including the last reason."""
+    """Return the message for a request whose chosen capacity was taken by a concurrent placement on every attempt."""
     return f"Unschedulable after {attempts} conflicting attempts: {reason}"

@@ -10,7 +10,11 @@ from rmctl.placement.node import Claim, NodeView
 
 
 class Service(NamedTuple):
-    """A node service. `selects` takes a node's pool, tier and labels; `owner` maps a node name to its job's name."""
+    """A node service's requirements.
+
+    `selects` takes a node's pool, tier and labels, and returns True if the service runs on that node. `owner` takes a
+    node's name, and returns the name of the service's job on that node.
+    """
 
     amounts: Amounts
     ports: tuple[str, ...]

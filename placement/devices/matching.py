@@ -32,7 +32,7 @@ MAX_CACHED_MATCHES = 65_536
 MAX_SELECTOR_CHARS = 120
 """Longer selectors are truncated in rejection reasons."""
 SCORES = tuple(SCALE * tenths // 10 for tenths in (5, 0, 2, 4, 6, 8, 10))
-"""Topology scores, indexed by the worst link. An unknown link is neutral."""
+"""The topology score for each link type in LINKS. An unknown link gets a neutral score."""
 NEUTRAL = SCALE // 2
 
 
@@ -49,15 +49,16 @@ class Ask:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DeviceRequest:
-    """All of a request's device asks. Instances are interned, so cached results can be looked up by identity.
+    """All the devices that a placement request needs, as a list of asks.
 
-    The first N asks, where N is `own`, belong to the job itself. The rest belong to its co-located group.
+    `own` is the number of leading asks that belong to the job itself. The rest belong to its co-located group.
+    Instances are interned, so cached results can be looked up by identity.
     """
 
     asks: tuple[Ask, ...]
     own: int
     keys: tuple[str, ...]
-    """Sorted selector keys. A key that is not a device attribute is looked up in the node's labels."""
+    """The keys that the selectors test, sorted. A key that is not a device attribute refers to a node label."""
     kinds: tuple[str, ...]
     units: tuple[int, ...]
     """Total requested units per device class."""
@@ -98,7 +99,10 @@ class DeviceVerdict(NamedTuple):
 
     picks: tuple[tuple[int, ...], ...] = ()
     link: int | None = None
-    """The worst link within any ask's device set, or None if no ask has more than one device."""
+    """The slowest link between two devices picked for the same ask, as an index into LINKS.
+
+    None if no ask has more than one device.
+    """
     filter: str = ""
     reason: str = ""
 
@@ -160,7 +164,10 @@ def _selected(selector: Selector, attributes: Mapping[str, str], labels: Mapping
 
 
 def _shortage(layout: Topology, free: tuple[int, ...], ask: Ask, mask: int, labels: Mapping[str, str | None]) -> str:
-    """Describe a shortage, and mention the total free amount if the selector excludes some of it."""
+    """Return the rejection reason for a node that has too few matching devices free.
+
+    If the selector rules out some of the free devices, the reason also states how many are free in total.
+    """
     unfiltered = replace(ask, selector=ANYTHING)
     if ask.units == WHOLE:
         matching, total = mask.bit_count(), candidates(layout, free, unfiltered, labels).bit_count()
@@ -186,10 +193,11 @@ def selector_text(selector: Selector) -> str:
 
 
 def _find_conflict(asks: tuple[Ask, ...] | list[Ask], masks: list[int]) -> tuple[Ask, int] | None:
-    """Return an ask that is short of devices because other asks compete for them, and its shortfall.
+    """Check whether the asks compete for the same devices, so that they cannot all be satisfied together.
 
-    Returns None if all asks can be satisfied. By Hall's theorem (On Representatives of Subsets, 1935), that is the case
-    exactly when every subset of the asks has enough candidates.
+    Returns an ask that cannot be satisfied and the number of devices that it lacks, or None if there is no conflict.
+    By Hall's theorem (On Representatives of Subsets, 1935), there is no conflict exactly when every subset of the asks
+    has enough candidate devices between them.
     """
     for size in range(1, len(masks) + 1):
         for subset in combinations(range(len(masks)), size):
@@ -235,7 +243,11 @@ def _pick_all(
 
 
 def _explain_unlinked(layout: Topology, want: DeviceRequest, masks: list[int], linked: list[int]) -> str:
-    """Explain the first ask that has no NVLink set. If every ask has one, the asks conflict with each other."""
+    """Return the rejection reason for a node that cannot provide the requested NVLink-connected devices.
+
+    The reason names the first ask that cannot be satisfied even on its own. If there is none, it says that the asks
+    cannot be satisfied together.
+    """
     for index in linked:
         ask = want.asks[index]
         if worst_link(layout, pick_devices(layout, masks[index], ask.count)) < NV:
@@ -248,9 +260,10 @@ def _explain_unlinked(layout: Topology, want: DeviceRequest, masks: list[int], l
 def _pick_share(
     layout: Topology, free: tuple[int, ...], mask: int, limits: SelectionLimits, *, binpack: bool
 ) -> tuple[int, ...]:
-    """Pick the fullest device that fits if `binpack` is set, otherwise the emptiest. Ties are broken by position.
+    """Pick the device for an ask that needs only a fraction of one.
 
-    Among unused devices, prefer the one that breaks the fewest good links to other unused devices.
+    This is the fullest device that fits if `binpack` is set, and otherwise the emptiest. Among unused devices, prefer
+    the one with the fewest fast links to other unused devices. Remaining ties are broken by position.
     """
     unused = sum(1 << device for device in bits(mask) if free[device] == WHOLE)
 
@@ -267,7 +280,10 @@ def _difficulty(ask: Ask, index: int) -> tuple[bool, bool, int, int]:
 
 
 def _selection_limits(remaining: list[tuple[Ask, int]]) -> SelectionLimits:
-    """Return how many of the remaining asks' candidates can be taken while still satisfying those asks."""
+    """Return the limits that the current pick must respect, so that enough devices are left for the remaining asks.
+
+    `remaining` pairs each of those asks with the bitmask of its candidate devices.
+    """
     limits: dict[int, int] = {}
     for size in range(1, len(remaining) + 1):
         for subset in combinations(remaining, size):

@@ -1,6 +1,7 @@
 """Selects among matching devices, preferring the best links, then the fewest NUMA nodes, then the lowest ids.
 
-A single device is picked so that it breaks the fewest good links, which keeps linked sets intact for other jobs.
+A job that needs one device gets the device with the fewest fast links to other free devices, which keeps
+well-connected sets available for other jobs.
 """
 
 from __future__ import annotations
@@ -13,15 +14,18 @@ from operator import or_
 from rmctl.placement.devices.topology import LINKS, NV, Topology
 
 MAX_EXHAUSTIVE_CANDIDATES = 16
-"""Up to this many candidates, the search is exhaustive. Beyond it, sets are grown greedily from each device."""
+"""With up to this many candidate devices, every possible set is compared. With more, a greedy search is used."""
 SelectionLimits = tuple[tuple[int, int], ...]
-"""Pairs of a bitmask and the maximum number of its devices that may be taken, because other asks need the rest."""
+"""Pairs of (device bitmask, maximum number of those devices to take). They leave enough devices for other asks."""
 SetRequest = tuple[int, int]
-"""A bitmask of candidates, and the number of devices needed."""
+"""A request for a set of devices, as (bitmask of candidate devices, number of devices needed)."""
 
 
 def pick_devices(layout: Topology, mask: int, count: int, limits: SelectionLimits = ()) -> tuple[int, ...]:
-    """Return the best set of `count` devices. At least one such set must satisfy the limits."""
+    """Return the indexes of the best `count` devices among the candidates in the bitmask.
+
+    The caller must ensure that at least one such set satisfies the limits.
+    """
     key = ("pick", mask, count, limits)
     picked: tuple[int, ...] | None = layout.memo.get(key)
     if picked is None:
@@ -43,7 +47,7 @@ def _pick_best(layout: Topology, mask: int, count: int, limits: SelectionLimits)
 
 
 def _best_grown_set(layout: Topology, mask: int, count: int, limits: SelectionLimits) -> tuple[int, ...]:
-    """Grow a set from each candidate, and return the best one."""
+    """Search greedily: build one set starting from each candidate device, and return the best of those sets."""
     nodes, links = list(numa_nodes(layout).values()), links_by_quality(layout)
     nearest = min(rank for device in bits(mask) for rank, others in enumerate(links[device]) if others & mask)
     best, worst, best_numa_count = 0, len(LINKS), 0
@@ -65,9 +69,10 @@ def _best_grown_set(layout: Topology, mask: int, count: int, limits: SelectionLi
 def _grow_set(
     layout: Topology, mask: int, count: int, seed: int, limits: SelectionLimits, max_rank: int
 ) -> tuple[int, int] | None:
-    """Grow a set from `seed` by repeatedly adding the best-linked device, preferring the seed's NUMA node.
+    """Build a set of devices, starting from the device `seed` and repeatedly adding the best-connected candidate.
 
-    Returns the set and the rank of its worst link (0 is best), or None if the set cannot reach `count` devices or the
+    Ties go to devices on the same NUMA node as the seed. Returns the set as a bitmask, and the rank of its slowest
+    link, where 0 is the fastest. Returns None if the set cannot reach `count` devices, or if it would need a link whose
     rank exceeds `max_rank`.
     """
     links, home_numa = links_by_quality(layout), numa_nodes(layout)[layout.numa[seed]]
@@ -94,7 +99,11 @@ def _grow_set(
 
 
 def _is_optimal(mask: int, count: int, nodes: list[int], best: int, numa_count: int) -> bool:
-    """Return True if no other set spans fewer NUMA nodes, or the same number with lower ids."""
+    """Return True if the search can stop, because no other set of candidates can beat the best set so far.
+
+    The caller has checked that its links are the fastest available, so a better set would have to span fewer NUMA
+    nodes, or the same number with lower device ids.
+    """
     sizes = sorted(((mask & node).bit_count() for node in nodes), reverse=True)
     if numa_count > next(needed for needed, total in enumerate(accumulate(sizes), 1) if total >= count):
         return False
@@ -177,12 +186,15 @@ def within_limits(subset: int, limits: SelectionLimits) -> bool:
 
 
 def broken_links(layout: Topology, device: int, free: int) -> tuple[int, ...]:
-    """Count the links to free devices that taking this device would break, cumulatively from the best quality down."""
+    """Count the links between this device and other free devices, which would become unusable if it were taken.
+
+    There is one count per link quality, fastest first, and each count includes all faster links.
+    """
     return tuple((neighbors & free).bit_count() for neighbors in links_by_quality(layout)[device])
 
 
 def worst_link(layout: Topology, devices: Sequence[int]) -> int:
-    """Return the worst link between any two of the devices. A single device counts as fully linked."""
+    """Return the slowest link between any two of the devices, as an index into LINKS. A single device counts as NV."""
     links = layout.links
     return min((links[a][b] for a, b in combinations(devices, 2)), default=NV)
 
@@ -204,7 +216,11 @@ def numa_nodes(layout: Topology) -> Mapping[int | None, int]:
 
 
 def links_by_quality(layout: Topology) -> Sequence[tuple[int, ...]]:
-    """Return, for each device, one bitmask of its peers per link quality. Each mask includes all better links."""
+    """Return each device's neighbors, grouped by the quality of the link to them.
+
+    Each device has one bitmask per link quality, fastest first. A bitmask contains the devices that are connected by a
+    link of at least that quality.
+    """
     masks: list[tuple[int, ...]] | None = layout.memo.get("near")
     if masks is None:
         qualities = sorted({link for row in layout.links for link in row} | {NV}, reverse=True)

@@ -38,9 +38,10 @@ class Atom(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Topology:
-    """The devices of a machine type, sorted by id but without the ids themselves.
+    """The properties and links of a node's devices. Each tuple has one entry per device, in order of device id.
 
-    `memo` caches selection results, so they are computed once for all nodes of the type.
+    The ids themselves are not stored, so nodes with the same hardware can share one topology. `memo` caches device
+    selections, which are therefore computed only once for all of those nodes.
     """
 
     kinds: tuple[str, ...]
@@ -75,7 +76,11 @@ class NodeDevices:
 
 
 def node_devices(atoms: Iterable[Atom], links: Mapping[tuple[str, str], str] | None = None) -> NodeDevices:
-    """Build a node's devices. `links` is keyed by unordered id pairs; missing or unrecognized links are unknown."""
+    """Build a node's devices and their topology.
+
+    `links` maps a pair of device ids, in either order, to the type of link between them. A link that is missing, or
+    whose type is not recognized, is treated as unknown.
+    """
     ordered = sorted(atoms)
     ids = tuple(device.id for device in ordered)
     known = {frozenset(pair): link_rank(link_type) for pair, link_type in (links or {}).items()}

@@ -13,7 +13,10 @@ from rmctl.resources.instants import rfc3339
 
 
 def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Return a clause per blocked elastic tier, such as `; tier spot cannot launch an instance: …`, or ""."""
+    """Explain why each elastic tier cannot launch an instance for the request. Returns "" if they all can.
+
+    Each clause has the form `; tier spot cannot launch an instance: …`.
+    """
     text = ""
     for tier in policy.tiers:
         nodes = fleet.index(request.pool).nodes_in(tier.name) if tier.elastic else 0
@@ -36,7 +39,10 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
 
 
 def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Explain why the job does not fit in its reservation, or when its next one starts. Empty if neither applies."""
+    """Explain why the job does not fit in its active reservation, or say when its next reservation starts.
+
+    Returns an empty string if neither applies.
+    """
     tiers = {tier.name: tier for tier in policy.tiers}
     for share in reserved_shares(request, fleet):
         tier = tiers.get(share.node.tier)

@@ -51,7 +51,10 @@ class Suggestion(NamedTuple):
 
 
 def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[Suggestion, ...]:
-    """Return up to five changes, cheapest first. Empty if the job already fits, or if no small change would help."""
+    """Suggest up to five changes that would each make the job schedulable, least disruptive first.
+
+    The result is empty if the job already fits, or if no small change would help.
+    """
     fleet = fleet.copy()  # trials modify this copy temporarily, so they all share one index
     if policy.archived or not isinstance(place(request, fleet, policy).answer, Unschedulable):
         return ()
@@ -109,7 +112,7 @@ class SuggestionTrial(NamedTuple):
 
 
 class Diagnosis(NamedTuple):
-    """An unschedulable request, with all rejections for every node in the pool."""
+    """An unschedulable request, together with every node in its pool and all the reasons why each node was rejected."""
 
     request: Request
     fleet: FleetView
@@ -188,7 +191,7 @@ def request_fewer_devices(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
 
 
 def _with_fewer_devices(request: Request) -> Iterator[tuple[str, Request]]:
-    """Yield (text, request) pairs with one ask's device count reduced, smallest reduction first."""
+    """Yield variants of the request that ask for fewer devices, smallest reduction first, each with a description."""
     max_count = max((ask.count for ask in request.devices), default=1)
     for reduction in range(1, max_count):
         for index, ask in enumerate(request.devices):
@@ -227,9 +230,10 @@ def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
 
 
 def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
-    """Return the claims that are large enough to free the missing capacity.
+    """Return the claims on the node whose removal might free enough capacity for the request.
 
-    If the node has timed claims or node services, usage is not a simple sum, so all claims are returned.
+    If the node has timed claims or node services, the effect of a removal is harder to predict, so all claims are
+    returned.
     """
     sizes = {claim.amounts for claim in node.claims.values()}
     if not (node.timed or node.services):
@@ -238,7 +242,10 @@ def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Cla
 
 
 def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None]:
-    """Return the suggestion's text and command. Future reservations also conflict, since jobs have no end time."""
+    """Return the text and command of a suggestion to delete the reservation that holds this claim.
+
+    Even a reservation that has not started yet can block a job, because jobs have no end time.
+    """
     name, now = claim.owner.rpartition("/")[2], request.start
     is_future = claim.start is not None and (now is None or claim.start > now)
     since = f" from {rfc3339(claim.start)}" if is_future and claim.start is not None else ""
@@ -248,7 +255,10 @@ def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None
 
 
 def add_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
-    """Propose adding a node to a fixed tier. Nodes that share an address would compete for the job's ports."""
+    """Propose adding a node to a fixed tier.
+
+    If the job has a port conflict, the node needs its own IP address, since nodes with the same address share ports.
+    """
     needs_address = any(rejection.filter == "ports" for _, rejections in diagnosis.nodes for rejection in rejections)
     for tier in diagnosis.policy.tiers:
         if not tier.elastic:
@@ -279,7 +289,7 @@ def node_to_add(request: Request, fleet: FleetView, tier: TierPolicy) -> NodeVie
 
 
 def next_name(fleet: FleetView, pool: str, tier: str) -> str:
-    """Return the name that follows the tier's last node: node-d after node-c, web-10 after web-9."""
+    """Return an unused node name that continues the tier's sequence: node-d after node-c, web-10 after web-9."""
     names = [node.name for node in fleet.pool(pool) if node.tier == tier] or ["node-`"]
     stem, letter, number = re.fullmatch(r"(.*?)(?:(?<=-)([a-z`])|(\d*))", names[-1]).groups("")  # type: ignore[union-attr]
     candidates = [f"{stem}{chr(code)}" for code in range(ord(letter) + 1, ord("z") + 1)] if letter else []
@@ -407,7 +417,10 @@ def relax_constraint(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
 
 
 def _without_conditions(request: Request) -> Iterator[tuple[str, Request]]:
-    """Yield requests with one selector expression removed from an ask, then with the whole selector removed."""
+    """Yield variants of the request with a looser device selector, each with a description.
+
+    For each ask, the selector's expressions are dropped one at a time, and then all together.
+    """
     for index, ask in enumerate(request.devices):
         conditions = ask.selector.expressions
         for condition in conditions:
@@ -422,7 +435,7 @@ def _without_conditions(request: Request) -> Iterator[tuple[str, Request]]:
 
 
 def _without_links(request: Request) -> Iterator[tuple[str, Request]]:
-    """Yield requests with one ask's NVLink requirement removed."""
+    """Yield variants of the request in which one ask no longer requires NVLink, each with a description."""
     for index, ask in enumerate(request.devices):
         if ask.topology != "any":
             yield (
@@ -436,7 +449,7 @@ def _replace_ask(request: Request, index: int, ask: Ask) -> Request:
 
 
 def _amounts_text(amounts: Amounts, *, differing_from: Amounts) -> str:
-    """Format the amounts that differ, such as `2 vCPU and 64 MiB of memory`."""
+    """Format only the amounts that differ from the second argument, such as `2 vCPU and 64 MiB of memory`."""
     pairs = zip(RESOURCES, amounts, differing_from, strict=True)
     return " and ".join(amount(resource, number) for resource, number, other in pairs if number != other)
 

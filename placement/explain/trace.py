@@ -173,7 +173,7 @@ class Summary:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Summary:
-        """Unknown fields are ignored."""
+        """Rebuild a summary from the output of `to_dict`. Unknown fields are ignored."""
         ranked = tuple((entry["node"], entry["levels"]) for entry in data["ranked"])
         known = {spec.name: data[spec.name] for spec in fields(cls) if spec.name in data}
         return cls(**{**known, "violated": tuple(data["violated"]), "ranked": ranked})

@@ -1,4 +1,4 @@
-"""Columnar storage for nodes with timed device bookings, used to find each node's bucket for any time window."""
+"""Columnar storage for the nodes that have timed device bookings, whose bucket depends on the request's time window."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_DEVICES = 16
 MAX_CLAIMS = 32
 MAX_VERDICTS = 1 << 22
 EXTRA_CACHED_AMOUNTS = 1024
-"""The number of distinct amount combinations to cache, in addition to four per node."""
+"""How many distinct `NodeWithoutDevices` values may be cached, on top of an allowance of four per node."""
 INITIAL_ARRAY_SIZE = 64
 
 IntArray = NDArray[np.int64]
@@ -28,7 +28,10 @@ BucketRef = tuple[NodeClass, BucketKey]
 
 
 class NodeWithoutDevices(NamedTuple):
-    """A node's class and amounts. `port` and `exclusive_use` are rejection reasons, or empty."""
+    """The parts of a node's bucket that do not depend on its devices: its class, capacity and usage.
+
+    `port` and `exclusive_use` are the reasons for rejecting the node on those grounds, or empty strings.
+    """
 
     group: NodeClass
     port: str
@@ -55,10 +58,11 @@ class DeviceMatch(NamedTuple):
 
 
 class Calendar:
-    """The nodes in a bucket index that have timed bookings.
+    """The nodes of a bucket index that have timed device bookings, stored as one array row per node.
 
-    For a given window, each node has a bitmask of booked devices. The mask determines the device match, and the match
-    and the node's amounts determine its bucket. Both steps are lookups in lazily filled tables.
+    Such a node's bucket depends on the request's time window, and is computed in two steps. First, the bitmask of the
+    devices that are booked during the window determines the result of device matching. Then that result and the node's
+    other resources determine the bucket. Both steps are lookups in tables that are filled on demand.
     """
 
     def __init__(self, want: DeviceRequest) -> None:
@@ -71,7 +75,7 @@ class Calendar:
         self.memo: dict[Hashable, Any] = {}
         """Per-bucket results, keyed by request kind, and extended as new buckets appear."""
         self.order: NDArray[np.float64] = np.zeros(INITIAL_ARRAY_SIZE)
-        """A sort key per row, in the same order as the node names."""
+        """One number per row. Sorting rows by this number is equivalent to sorting them by node name."""
         self._sorted: list[str] = []
         self._facts: list[tuple[NodeWithoutDevices, DeviceType]] = []
         self._starts = np.full((4, INITIAL_ARRAY_SIZE), np.inf)
@@ -91,7 +95,7 @@ class Calendar:
         self._amount_ids: dict[NodeWithoutDevices, int] = {}
         self._amounts_by_id: list[NodeWithoutDevices] = []
         self._offsets: dict[DeviceType, int] = {}
-        """Each device type's offset into the match table, which has one entry per mask."""
+        """Where each device type's entries start in `_verdicts`. A type has one entry per bitmask of booked devices."""
         self._types_by_offset: list[tuple[int, DeviceType]] = []
         self._verdicts: IntArray = np.full(INITIAL_ARRAY_SIZE, -1, np.int64)
         self._filled = 0
@@ -148,7 +152,7 @@ class Calendar:
         self._facts.pop()
 
     def at(self, start: float | None, end: float | None) -> IntArray:
-        """Return each row's bucket number for this window."""
+        """Return the bucket that each node belongs to during this time window, as one index into `buckets` per row."""
         window = start, end
         if self._last is None or self._last[0] != window:
             self._last = window, self._buckets_over(-np.inf if start is None else start, np.inf if end is None else end)

@@ -1,4 +1,8 @@
-"""Buckets of nodes with the same class and equal amounts, ordered by how well a request packs onto them."""
+"""Groups interchangeable nodes into buckets, and ranks the buckets for a request.
+
+The nodes in a bucket have the same class, capacity and usage. A bucket's "measure" is its packing score for a request,
+combined with its device topology score if the ranking uses that. A higher measure is better.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,10 @@ if TYPE_CHECKING:
     from rmctl.placement.index.bookings import Calendar
 
 HELD_BY = "\0"
-"""Prefixes a node's exclusive owner in a bucket key. The message is built later, as it depends on the project."""
+"""Marks a bucket key's rejection reason as "used exclusively", and is followed by the name of the job that does so.
+
+The message itself is built per request, because a job's name must not be shown to other projects.
+"""
 MAX_CACHED_ORDERS = 32
 MAX_CACHED_MEASURES = 8192
 MAX_CACHED_COUNTS = 32
@@ -32,10 +39,10 @@ CHUNK_SIZE = 512
 
 
 class BucketIndex:
-    """Indexes all of a pool's nodes for requests with the same resource types and devices, and optionally ports.
+    """Sorts all of a pool's nodes into buckets, for one kind of request.
 
-    For device requests, `like` is a representative request. All requests that share the index match the same devices,
-    and differ only in their time windows.
+    Requests share an index if they need the same resource types and the same devices. An index may also be specific to
+    a set of ports. If devices are needed, `like` is a sample request that is used to match each node's devices.
     """
 
     __slots__ = (
@@ -59,9 +66,9 @@ class BucketIndex:
         self.bucket_by_node: dict[str, tuple[NodeClass, BucketKey]] = {}
         """Each node's bucket."""
         self.rejection_counts: dict[Hashable, Any] = {}
-        """Rejection counts, keyed by request kind. Each entry tracks how many of `moves` it has applied."""
+        """Cached counts of rejected nodes per reason, keyed by request kind. They are updated lazily from `moves`."""
         self.moves: list[tuple[NodeClass, BucketKey, int]] = []
-        """Log of bucket size changes (+1 or -1) since the first count was cached."""
+        """A log of nodes entering (+1) and leaving (-1) buckets, written only while rejection counts are cached."""
 
     def place(self, node: NodeView, group: NodeClass) -> None:
         """Insert a node into its bucket, moving it from its previous bucket if necessary."""
@@ -177,7 +184,11 @@ class ClassBuckets:
         blend: Blend | None = None,
         at_least: int = 0,
     ) -> tuple[int, str] | None:
-        """Return the best node's measure and name, or None if no node fits with a measure of `at_least` or more."""
+        """Return the (score, name) of the best node in this class that fits the request, or None if there is none.
+
+        The score is the packing score, combined with the topology score if `blend` is given. Nodes that score below
+        `at_least` are ignored, as are excluded nodes. Ties are broken by name.
+        """
         best: str | None = None
         worst = -at_least
         excludes = None if exclusion is None else exclusion.excludes
@@ -195,7 +206,7 @@ class ClassBuckets:
     def ranked(
         self, asked: ResourceVector, exclusion: ExclusionCheck | None, *, binpack: bool, blend: Blend | None = None
     ) -> Iterator[tuple[int, str]]:
-        """Yield the measure and name of every node that fits, best first."""
+        """Yield (score, name) for every node in this class that fits, best first. `first` describes the score."""
         for negated, rows in groupby(self.order(asked, binpack=binpack, blend=blend).rows, key=lambda row: row[0]):
             names = merge(*(bucket for _, _, bucket in rows))
             entries = ((-negated, name) for name in names)
@@ -232,7 +243,7 @@ class ClassBuckets:
 
 
 class BucketOrder:
-    """The buckets that fit a given request size, sorted by best packing measure, then by key."""
+    """The buckets that have enough free capacity for a given request size, sorted by descending score, then by key."""
 
     __slots__ = ("_measures", "binpack", "blend", "requested", "rows")
 
@@ -241,7 +252,7 @@ class BucketOrder:
         self.binpack = binpack
         self.blend = blend
         self.rows: list[tuple[int, BucketKey, SortedNames]] = []
-        """Tuples of (negated measure, key, bucket)."""
+        """One (negated score, bucket key, node names) tuple per bucket, so that the best bucket sorts first."""
         self._measures: dict[BucketKey, int | None] = {}
 
     def add(self, key: BucketKey, bucket: SortedNames) -> None:
@@ -255,7 +266,10 @@ class BucketOrder:
             del self.rows[bisect_left(self.rows, (-measure, key))]  # the shorter tuple sorts before its bucket's row
 
     def measure(self, key: BucketKey) -> int | None:
-        """Return the bucket's packing score, blended with topology if needed, or None if the request does not fit."""
+        """Return the score of the bucket's nodes, or None if the request does not fit on them.
+
+        This is the packing score, combined with the topology score if the ranking uses both.
+        """
         cache = self._measures
         if key not in cache:
             if len(cache) >= MAX_CACHED_MEASURES:
@@ -326,9 +340,10 @@ class SortedNames:
 
 
 class ExclusionCheck:
-    """Excludes nodes that otherwise fit: those in `skip`, with a port conflict, or rejected by a plugin.
+    """Checks whether a node must be skipped even though its bucket fits the request.
 
-    `holding` maps each port to the nodes where it is in use. `filters` holds the plugin filters.
+    A node is skipped if it is listed in `skip`, if a requested port is in use on it, or if a plugin filter rejects it.
+    `holding` maps each port to the nodes where it is in use, and `filters` runs the plugin filters.
     """
 
     __slots__ = ("blocked", "excludes", "filters", "members", "ports", "request", "skip", "taken")
@@ -352,7 +367,7 @@ class ExclusionCheck:
         """The number of nodes that had capacity but were skipped."""
         sets = [names for names in (skip, *self.taken) if names]
         self.excludes: Callable[[object], bool] = sets[0].__contains__ if len(sets) == 1 and filters is None else self
-        """This check itself, or a faster membership test if only one set is relevant."""
+        """Returns True for an excluded node name. This is a plain set lookup if possible, and otherwise `__call__`."""
 
     def __call__(self, name: object) -> bool:
         if name in self.skip or any(name in names for names in self.taken):
@@ -371,7 +386,7 @@ class ExclusionCheck:
         return None
 
     def remaining(self, names: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
-        """Return the rows whose names are not excluded."""
+        """Filter (score, name) pairs, dropping the nodes that are excluded."""
         return (row for row in names if not self.excludes(row[1]))
 
     def nodes_with_port_in_use(self) -> set[str]:

@@ -8,10 +8,11 @@ from rmctl.placement.amounts import ResourceVector
 from rmctl.placement.node import NodeView
 
 BucketKey = tuple[str, ResourceVector, ResourceVector, int]
-"""A tuple of rejection reason, capacity, usage and topology score.
+"""Identifies a bucket within a node class, as (rejection reason, capacity, usage, topology score).
 
-A non-empty reason rejects the node even if it has enough capacity. The cause may be the request's own claim, so nodes
-with such a claim are checked individually. Amounts that are not requested are 0.
+Capacity and usage are 0 for resources that are not requested. A non-empty reason means that the bucket's nodes are
+rejected even if they have enough capacity. That reason may not apply to a job that already has a claim on the node,
+so a job's current nodes are checked individually.
 """
 
 
@@ -24,10 +25,10 @@ class Occupancy(Enum):
 
 
 class NodeClass:
-    """A set of nodes that differ only in name, amounts and ports.
+    """A set of nodes that placement treats alike, apart from their names, capacity, usage and ports.
 
-    `exemplar` carries their shared properties, without a name, claims or labels. `matched` lists the label requirements
-    that the nodes satisfy, out of all those seen in requests so far.
+    `exemplar` is a stand-in node that has their shared properties, but no name, claims or labels. `matched` holds the
+    label requirements that these nodes satisfy, among those that requests have used so far.
     """
 
     __slots__ = ("exemplar", "matched", "state")

@@ -1,4 +1,7 @@
-"""Encodes packing and topology in one integer that sorts a class's nodes in the same order as their ranking keys."""
+"""Combines a node's packing and topology scores into one integer, called its measure.
+
+Within a node class, sorting by measure gives the same order as sorting by the full ranking key.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ DYNAMIC = ("packing", "topology")
 
 
 class Blend(NamedTuple):
-    """The packing and topology weights of each level, and each level's place value in the combined integer."""
+    """Combines packing and topology scores into one integer, in which each ranking level acts as one digit.
+
+    `weights` holds each level's (packing weight, topology weight), and `place_values` holds each digit's multiplier.
+    """
 
     weights: tuple[tuple[int, int], ...]
     place_values: tuple[int, ...]
@@ -25,7 +31,7 @@ class Blend(NamedTuple):
         )
 
     def parts(self, measure: int) -> tuple[int, ...]:
-        """Split a measure into its contribution to each level of the ranking key."""
+        """Split a combined score back into one value per ranking level: the weighted sum of packing and topology."""
         contributions = []
         for place_value in self.place_values:
             part, measure = divmod(measure, place_value)
@@ -34,7 +40,10 @@ class Blend(NamedTuple):
 
 
 def blend_of(ranking: Ranking) -> Blend | None:
-    """Return None if the ranking ignores topology, in which case the measure is the packing score alone."""
+    """Return the blend that combines packing and topology scores for this ranking.
+
+    Returns None if the ranking ignores topology, because the packing score can then be used directly.
+    """
     weights = tuple(_weights(level) for level in ranking.levels)
     if not any(topology_weight for _, topology_weight in weights):
         return None

@@ -1,8 +1,8 @@
 """An exact index of one pool, updated on every write to the fleet view.
 
-Nodes that all static rules treat identically form a class, and each class is split into buckets by utilization. There
-is one bucket index per set of requested resources. Ports are checked per node, until a set of ports has excluded enough
-nodes to justify its own bucket index.
+Nodes that filters and criteria treat alike, apart from their capacity and usage, form a class. Each class is split into
+buckets of nodes with equal capacity and usage. There is one bucket index per combination of requested resource types.
+Ports are normally checked node by node, but a set of ports that often causes conflicts gets a bucket index of its own.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from rmctl.placement.request import ANY_VALUE, Request
 MAX_BUCKET_INDEXES = 16
 MAX_CLASSES = 1024
 PORT_INDEX_THRESHOLD = 16
-"""A set of ports gets its own bucket index once its exclusions exceed this multiple of the pool size."""
+"""A set of ports gets its own bucket index once it has caused this many skips per node in the pool."""
 
 NO_PORTS: frozenset[str] = frozenset()
 BucketIndexKey = tuple[tuple[bool, bool, bool], tuple[str, ...], DeviceRequest | None]
@@ -35,7 +35,7 @@ class PoolIndex:
         self.ranked_classes: dict[Hashable, Any] = {}
         """Cached class rankings, keyed by request kind. Cleared whenever a class is added."""
         self.irregular: set[str] = {name for name, node in members.items() if node.odd}
-        """Nodes with timed claims on resources other than devices. Whether a request fits depends on its window."""
+        """Nodes with timed claims on resources other than devices. They are checked individually for each request."""
         self.timed: set[str] = {name for name, node in members.items() if node.timed}
         self.nodes_by_port: dict[str, set[str]] = {}
         """Maps each port to the nodes where it is in use."""
@@ -46,7 +46,7 @@ class PoolIndex:
         self._images: frozenset[str] = frozenset()
         self._classes: dict[Hashable, NodeClass] = {}
         self._class_cache: dict[str, tuple[object, dict[Occupancy, NodeClass]]] = {}
-        """Each node's class per occupancy state, cached until the node's stamp changes."""
+        """Each node's class per occupancy state, valid until the node changes in anything other than its claims."""
         self._bucket_indexes: dict[BucketIndexKey, BucketIndex] = {}
         self._port_skips: Counter[tuple[str, ...]] = Counter()
 
@@ -139,7 +139,10 @@ class PoolIndex:
         return node_class
 
     def _track_requirements(self, request: Request) -> None:
-        """Split the classes by the request's labels and images. Classes ignore labels and images until requested."""
+        """Reclassify nodes if the request uses a label or image that no earlier request has used.
+
+        To keep the number of classes small, nodes are distinguished only by labels and images that have been requested.
+        """
         labels = request.labels.items() - self._labels
         images = request.images - self._images
         if not labels and not images:

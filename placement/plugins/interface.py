@@ -17,7 +17,7 @@ FilterRule = Callable[[Request, NodeView], object]
 ScoreRule = Callable[[Request, NodeView], object]
 """Returns a score from 0 to 1, where higher is better. Out-of-range values are clamped, and NaN counts as 0."""
 PickRule = Callable[[Request, NodeView, Sequence[str], int], object]
-"""Returns the ids of the chosen candidates. The last argument is the exact number to choose."""
+"""Picks devices. It receives the candidate ids and the exact number to choose, and returns the chosen ids."""
 AdmitRule = Callable[[Request], object]
 """Returns None or True to admit the request, or a string with the reason for rejecting it."""
 
@@ -105,7 +105,7 @@ class PluginRun:
     def pick(
         self, kind: str, request: Request, node: NodeView, candidates: Sequence[str], count: int
     ) -> tuple[str, ...]:
-        """Return the picked ids in candidate order. Raises PluginFailed."""
+        """Run the picker for this device class, and return the ids that it chose, sorted. Raises PluginFailed."""
         key = kind, node.name, tuple(candidates), count
         if key not in self._picks:
             self._picks[key] = self._run_picker(kind, request, node, tuple(candidates), count)

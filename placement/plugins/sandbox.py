@@ -31,7 +31,10 @@ class PluginTimeout(PluginFailed):
 
 
 class OutOfProcessRule:
-    """A rule that is run, limited and validated in another process. Any error but PluginFailed aborts the plan."""
+    """A rule that runs in another process, which enforces its own limits, so the step limit is not applied here.
+
+    If the call raises anything other than PluginFailed, the whole plan is aborted.
+    """
 
     __slots__ = ("_call",)
 
@@ -70,7 +73,7 @@ def _limited(
 
 
 def as_reason(result: object) -> str | InvalidResult | None:
-    """Validate a filter's result. None accepts the node."""
+    """Validate a filter's result, and return its rejection reason, or None if it accepts the node."""
     if result is None or result is True:
         return None
     if isinstance(result, str) and str.__len__(result):
@@ -134,10 +137,11 @@ class StepLimitExceeded(BaseException):
 
 
 class _Steps:
-    """Counts executed lines, and raises on every line past the limit, so swallowing the exception does not help.
+    """A tracer that counts executed lines, and raises StepLimitExceeded on every line past the limit.
 
-    The interpreter removes a `sys.settrace` function as soon as it raises. A tracer that is installed through the C
-    API, here as an object's truth test, stays in place.
+    It keeps raising so that a plugin cannot continue by catching the exception. This rules out `sys.settrace`, because
+    the interpreter removes such a tracer as soon as it raises. Instead, `PyObject_IsTrue` is installed as a C-level
+    tracer with this object as its argument, so that every trace event calls `__bool__`.
     """
 
     __slots__ = ("left",)

@@ -22,14 +22,17 @@ from rmctl.placement.search.rejection_counts import BucketReasons
 
 MAX_CACHE_ENTRIES = 64
 MAX_GROUPS_BEFORE_SORT = 8
-"""The number of tied node groups to select incrementally before falling back to sorting all remaining nodes."""
+"""How many groups of tied nodes to find by repeatedly taking the maximum, before sorting all the remaining nodes."""
 NO_ENTRY = -1
 
 Cached = TypeVar("Cached")
 
 
 class BucketKeys:
-    """The buckets' ranking keys, one row per level. NO_ENTRY in the first row means that the request does not fit."""
+    """The ranking keys of a calendar's buckets, as a table with one row per ranking level and one column per bucket.
+
+    NO_ENTRY in the first row marks a bucket where the request does not fit.
+    """
 
     def __init__(self, ranked_classes: RankedClasses, asked: ResourceVector, *, binpack: bool, compliant: bool) -> None:
         self.ranked_classes = ranked_classes
@@ -43,7 +46,10 @@ class BucketKeys:
         self._first: tuple[int, ...] | None = None
 
     def levels(self, buckets: list[BucketRef]) -> list[IntArray]:
-        """Return the first level, plus any other levels on which buckets differ."""
+        """Compute the keys of any new buckets, and return the table rows that are needed to compare buckets.
+
+        The first ranking level is always returned. Other levels are omitted if all buckets have the same value.
+        """
         while len(buckets) > self._levels.shape[1]:
             self._levels = np.concatenate((self._levels, np.zeros_like(self._levels)), axis=1)
         for number in range(self._known, len(buckets)):
@@ -92,7 +98,7 @@ class BucketRejections:
 
 
 class WindowQuery:
-    """A query over the nodes with bookings, for one request's window."""
+    """A query over the nodes that have timed device bookings, evaluated for one request's time window."""
 
     def __init__(self, calendar: Calendar, request: Request) -> None:
         self.calendar = calendar

@@ -31,7 +31,7 @@ class BucketSearch:
         requested, binpack = self.requested, context.tier.packing == "binpack"
         best: tuple[RankedClass, int, str] | None = None
         key: tuple[int, ...] = ()
-        """The best node's key, computed lazily when it must be compared against a class with a different fixed part."""
+        """The best node's full ranking key. It is computed only when nodes with different fixed scores are compared."""
         for ranked_class in classes.classes:
             same_fixed_part = best is not None and ranked_class.fixed is best[0].fixed
             if best is not None and not same_fixed_part:

@@ -19,9 +19,10 @@ MAX_CACHED_RANKINGS = 512
 
 
 class RankedClass(NamedTuple):
-    """A ranked node class. Each node's key is `fixed` plus the contribution of its own measure.
+    """A node class that accepts the request, with the part of the ranking key that all its nodes share.
 
-    Equal `fixed` tuples are interned, so they can be compared by identity.
+    `fixed` holds that shared part. To get a node's full ranking key, `RankedClasses.key` adds the node's packing and
+    topology scores to it. Equal `fixed` tuples are interned, so they can be compared by identity.
     """
 
     bound: tuple[int, ...]
@@ -32,13 +33,13 @@ class RankedClass(NamedTuple):
 
 
 class RankedClasses(NamedTuple):
-    """The classes that accept a request, sorted by descending bound."""
+    """The node classes that accept a request, sorted by the best ranking key that their nodes could have."""
 
     packing: tuple[int, ...]
     """The weight of the packing criterion in each level."""
     classes: tuple[RankedClass, ...]
     blend: Blend | None = None
-    """If set, measures combine packing and topology. Otherwise a measure is the packing score alone."""
+    """Combines a node's packing and topology scores into one integer. None if only the packing score is used."""
 
     def key(self, ranked_class: RankedClass, measure: int) -> tuple[int, ...]:
         if self.blend is not None:
@@ -49,7 +50,11 @@ class RankedClasses(NamedTuple):
 
 
 def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, index: PoolIndex) -> RankedClasses:
-    """Return a tier's ranked classes. The ranking does not apply to nodes that need individual checks."""
+    """Return the tier's node classes that accept the request, best first.
+
+    The result is cached and shared by similar requests. It is not valid for nodes that need individual checks, such as
+    those that run the job's siblings.
+    """
     kind = (
         context.tier.name,
         ranking,

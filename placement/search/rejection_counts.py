@@ -20,9 +20,10 @@ from rmctl.placement.wording import SHARED, outside_tiers, shortage
 
 
 class BucketReasons:
-    """Computes each bucket's rejection reason for one kind of request, ignoring nodes that need individual checks.
+    """Computes why each bucket's nodes are rejected, for one kind of request.
 
-    Only nodes in `tiers` are counted. If it is None, all nodes are counted, even those in undefined tiers.
+    The result is not valid for nodes that need individual checks, so callers must correct for those. `tiers` limits
+    which nodes are counted. If it is None, all nodes are counted, even those in a tier that the pool does not define.
     """
 
     def __init__(
@@ -109,7 +110,7 @@ class RejectionCounts:
         self._rows = sorted((-count, text) for text, count in self._counts.items())
 
     def catch_up(self, bucket_index: BucketIndex) -> None:
-        """Apply the moves recorded since the last call."""
+        """Update the counts for the nodes that have changed buckets since the last call."""
         moved: Counter[str] = Counter()
         for group, key, delta in bucket_index.moves[self._moves_applied :]:
             reason = self.reasons.reason_for(group, key) if self.reasons.covers(group) else None
@@ -121,7 +122,10 @@ class RejectionCounts:
                 self._add(text, delta)
 
     def most_common(self, changes: Mapping[str, int], limit: int) -> dict[str, int]:
-        """Return the top `limit` reasons after applying `changes`, sorted by descending count and then by text."""
+        """Return the most common reasons and their counts, up to `limit`, sorted by descending count and then by text.
+
+        `changes` holds adjustments to the counts, which apply only to this result.
+        """
         rows = islice(self._rows, limit + len(changes))
         unchanged = (row for row in rows if row[1] not in changes)
         changed = (

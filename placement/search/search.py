@@ -20,7 +20,8 @@ from rmctl.placement.wording import no_node_fits
 def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None, first: int = 0) -> Plan:
     """Return the same answer as `plan`, but faster, and without per-node rejections or tier outcomes.
 
-    The plan lists the top N nodes, where N is `first`. Rejection reasons are counted only if no node fits or N > 0.
+    `first` is the number of top-ranked nodes to include in the result. Rejection reasons are counted only if that
+    number is positive, or if the request is unschedulable.
     """
     by_tenant = request.tenant is not None and policy.ranking.by_tenant
     if policy.archived or request.pin is not None or by_tenant or _needs_full_plan(request, policy):
@@ -35,7 +36,11 @@ def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed 
 
 
 def _needs_full_plan(request: Request, policy: PoolPolicy) -> bool:
-    """Return True if a plugin needs the full plan: scorers and pickers can distinguish any two nodes in a bucket."""
+    """Return True if a plugin rules out the indexed search.
+
+    The index assumes that the nodes in a bucket are interchangeable, which does not hold for plugin scorers and device
+    pickers. Admission rules are also run only by the full planner.
+    """
     kinds = () if request.want is None else request.want.kinds
     return any(
         plugin.scorers or plugin.admit is not None or not plugin.pickers.keys().isdisjoint(kinds)
@@ -71,7 +76,10 @@ class RejectionCounter:
         self.cascade = cascade
 
     def count(self, *, final: bool) -> dict[str, int]:
-        """Return the most common reasons. If `final` is set, count all nodes; otherwise, only the searched tiers."""
+        """Return the most common rejection reasons, with the number of nodes for each.
+
+        Set `final` for an unschedulable request, to count every node. Otherwise, only the searched tiers are counted.
+        """
         search, exclusion, index = self.search, self.search.buckets.exclusion, self.search.buckets.index
         tiers = None if final else frozenset(search.searched)
         reasons = BucketReasons(search.request, search.context, search.policy, tiers)
@@ -119,7 +127,10 @@ class RejectionCounter:
         return None if rejection is None else rejection.text
 
     def _port_corrections(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
-        """Return corrections for port conflicts that buckets do not track: -1 for the old reason, +1 for the port."""
+        """Return the adjustments that account for port conflicts, which the cached counts do not include.
+
+        Each node with a conflict is added to the port's reason, and subtracted from any reason it was counted under.
+        """
         exclusion = self.search.buckets.exclusion
         assert exclusion is not None
         counts: Counter[str] = Counter()

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 
 class TierSearch:
-    """Finds a tier's nodes on behalf of the cascade.
+    """Finds a tier's feasible nodes for `Cascade`, using the pool index.
 
-    Most nodes are found through their buckets, but a few (see `_special_nodes`) are checked individually. For device
-    requests, nodes with bookings are found through the calendar.
+    Most nodes are found through their buckets, but a few (see `_special_nodes`) are checked individually. If the
+    request needs devices, nodes with timed device bookings are found through the index's `Calendar`.
     """
 
     def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed) -> None:
@@ -78,7 +78,10 @@ class TierSearch:
         return list(islice((entry for context in contexts for entry in self._fitting(context, compliant=False)), first))
 
     def _fitting(self, context: PlanContext, *, compliant: bool, only_best: bool = False) -> Iterator[Ranked]:
-        """Return a tier's feasible nodes, best first. If `only_best` is set, only the first is guaranteed."""
+        """Return a tier's feasible nodes, best first.
+
+        Setting `only_best` is faster, but the caller may then use only the first node, since others may be missing.
+        """
         special = [entry for entry in self._rank_special(context) if not (compliant and entry.violated)]
         if context.group is not None:
             return iter(special)
