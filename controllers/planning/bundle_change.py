@@ -24,7 +24,10 @@ from rmctl.store.db.transaction import Tx
 
 @dataclass(frozen=True)
 class BundleChange:
-    """`jobs` maps names to existing jobs. Jobs listed in `held` restart only after the others are ready."""
+    """A bundle's desired jobs (`expected`), alongside its existing jobs by name (`jobs`).
+
+    `held` names the jobs whose restart the rollout postpones until the other jobs are ready.
+    """
 
     expected: tuple[ExpectedJob, ...]
     jobs: Mapping[str, Job]
@@ -36,12 +39,15 @@ class BundleChange:
         return job is not None and restarts(job.spec, desired.spec, job.status.run_fingerprint)
 
     def restarts_in_place(self, job: Job) -> bool:
-        """Return True if the job restarts on its node because the change alters addresses that it references."""
+        """Return True if the job must restart on its current node because a peer address that it uses will change."""
         current = [other.spec for other in self.jobs.values() if not other.deleting]
         return restarts_for_peers(job.spec, current, [desired.spec for desired in self.expected])
 
     def released_immediately(self) -> Iterator[Job]:
-        """Yield the jobs that are deleted, and the jobs that are restarted first."""
+        """Yield the jobs that free their capacity as soon as the change is applied.
+
+        These are the jobs that the change deletes, and those that the rollout restarts without waiting.
+        """
         expected = {desired.key.wire: desired for desired in self.expected}
         for name, job in self.jobs.items():
             if name not in expected or (name not in self.held and self.restarts(expected[name])):
@@ -62,9 +68,10 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
 
 
 def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:
-    """Return a copy of the fleet without the allocations that these changed bundles release before placement.
+    """Return a copy of the fleet from which the jobs that these bundle changes stop immediately have been removed.
 
-    `view` is a copy of the fleet that is consistent with the transaction's snapshot. By default, a new copy is taken.
+    If `view` is given, it is modified in place, and must be a copy of the fleet that matches the transaction's
+    snapshot. Otherwise, a new copy is taken.
     """
     reader, view = PlanReader(tx, fleet), fleet.copy_view() if view is None else view
     for bundle in bundles:
@@ -88,7 +95,7 @@ def keeps_running(node: str) -> str:
 
 
 def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) -> Iterator[str]:
-    """Yield warnings about how the change would disrupt, or wait for, a job that remains in the bundle."""
+    """Yield warnings if the change would leave the job's entry without ready jobs, or if its update would wait."""
     job = change.jobs.get(desired.key.wire)
     if job is None:
         return
@@ -112,7 +119,10 @@ def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) 
 
 
 def _loses_last_ready_peer(job: Job, change: BundleChange, remaining: list[Job], budget: Budget) -> bool:
-    """Return True if the change deletes all of the entry's ready jobs. Only the first remaining job reports this."""
+    """Return True if the change deletes every ready job in this job's bundle entry.
+
+    To avoid duplicate warnings, this returns True only for the first of the entry's remaining jobs.
+    """
     if job is not next(other for other in remaining if is_same_group(job, other)):
         return False
     staying = {other.uid for other in remaining}

@@ -30,7 +30,7 @@ CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
     "Pinned": "pinned to a drained node",
     "NoSecret": "a secret is missing",
 }
-"""The obstacles that remain after an eviction."""
+"""The obstacles that would prevent an evicted job from restarting elsewhere, each with its description."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,10 @@ def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader)
 
 
 def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
-    """Warn that stopped jobs will lose their volumes. Running jobs need no warning: their volumes block the drain."""
+    """Warn about stopped jobs whose volumes would be deleted when the drained instance is terminated.
+
+    Running jobs need no warning, because a running job with volumes blocks the drain.
+    """
     node = terms.node
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
         for job in reader.jobs_with_volumes_on(node.name):
@@ -154,7 +157,7 @@ def _preview(
 
 
 def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle) -> str:
-    """Return a warning about what will happen to a waiting job when the drain times out."""
+    """Return a warning if a job that blocks the drain would be evicted or left behind, or an empty string."""
     if obstacle.reason == "RunningToCompletion" and terms.forced:
         when = (
             f" if it is still running after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
@@ -177,7 +180,10 @@ def _grace_warning(seen: ObservedJob, terms: DrainContext) -> str:
 
 
 def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
-    """Yield one warning per cause, naming the entries that a forced drain would leave without a ready job."""
+    """Yield warnings that name the bundle entries that a forced drain would leave without a ready job.
+
+    Entries whose outage has the same cause share one warning.
+    """
     by_uid = {job.seen.job.uid: job for job in planned if job.seen.job is not None}
     entries: dict[str, dict[str, None]] = {}
     for drained in planned:
@@ -193,7 +199,10 @@ def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
 
 
 def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str:
-    """Return the end of the warning "no job in … will be", or an empty string if the entry stays available."""
+    """Describe the outage that draining this job would cause for its bundle entry, or return "" if there is none.
+
+    The text completes the sentence "no job in ENTRY will be …".
+    """
     peers = disruption.peers_of(job, drained.seen.siblings, with_stopped=True)
     serving = [job, *filter(disruption.is_serving, peers)]
     if any(member.uid not in planned for member in serving):

@@ -46,7 +46,7 @@ class PlannedFleet:
 
     view: FleetView
     launches: dict[str, PlannedLaunch] = field(default_factory=dict)
-    """Keyed by a placeholder name that no real node can have."""
+    """The instances to launch, keyed by a placeholder name that no real node can have."""
     budgets: dict[str, SpendBudget] = field(default_factory=dict)
     """The budgets of the pools that would launch instances."""
     advice: tuple[int, object, Advice] | None = None
@@ -67,7 +67,7 @@ class PlannedFleet:
         return node
 
     def supply(self, pool: str, reader: FleetReader) -> Supply:
-        """Return the pool's supply after the launches planned so far."""
+        """Return the pool's supply, with the cost of the launches planned so far added to its spending."""
         supply = Supply.of(reader, pool)
         return replace(supply, spent=supply.spent + self.price(pool))
 

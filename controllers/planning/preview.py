@@ -50,7 +50,11 @@ PLANNED = "planned"
 
 @dataclass(frozen=True)
 class Explanation:
-    """`nodes` pairs each node with its rejections or verdict. The placer has verified every `would_fit` entry."""
+    """Why a job can or cannot be placed.
+
+    `nodes` pairs each node with the reasons it was rejected or, if there are none, with its verdict. `would_fit` lists
+    changes that would make the job schedulable, each verified by a trial placement.
+    """
 
     sentence: str
     nodes: tuple[tuple[str, str], ...]
@@ -83,7 +87,7 @@ class Preview:
     drawn: tuple[str, ...] = ()
     """The equally ranked nodes, including `node`, from which the placer picks at random."""
     machine: str | None = None
-    """The planned fleet's name for the new instance that the job would run on."""
+    """The placeholder name of the new instance that the job would run on, if one would be launched."""
     pulls: str = ""
     """The image that the node must pull first."""
     times: tuple[float, ...] = ()
@@ -91,7 +95,7 @@ class Preview:
     reloads: tuple[str, ...] = ()
     """The changed files, if the job would keep running and be signalled to reload them."""
     warnings: tuple[str, ...] = ()
-    """How the change would disrupt the running instance, or why it would wait. Each is printed after the job's name."""
+    """Warnings that the change would disrupt the job, or would be delayed. Each is worded to follow the job's name."""
 
 
 def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
@@ -131,9 +135,10 @@ def _suggested(suggestion: Suggestion) -> str:
 def preview(
     tx: Tx, bundle: Bundle, fleet: Fleet, planned: PlannedFleet, *, traced: bool = False
 ) -> tuple[Preview, ...]:
-    """Place the bundle's jobs one at a time, claiming capacity in the planned fleet. Unchanged jobs are not moved.
+    """Preview where each of the bundle's jobs would run. Unchanged jobs stay on their current nodes.
 
-    `planned` comes from `fleet_after`. Jobs that restart last keep their allocations until the others are placed.
+    Jobs are placed one at a time, and each claims its capacity in `planned`, which must come from `fleet_after`. If
+    the rollout postpones a job's restart, the job keeps its current allocation until the other jobs have been placed.
     """
     reader = PlanReader(tx, fleet)
     change = read_change(reader, bundle)
@@ -265,13 +270,16 @@ def _placed(
 
 
 def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: FleetReader) -> Provisioner:
-    """Return the provisioner. `job` is None for a new or changed job, whose launch history does not apply."""
+    """Return the pool's provisioner, which takes the job's earlier launch attempts into account.
+
+    Pass None for a new or changed job, because earlier attempts do not apply to it.
+    """
     provisioner = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader))
     return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)
 
 
 def _unchanged(job: Job, desired: ExpectedJob, change: BundleChange, view: FleetView, current: str) -> Preview:
-    """Return the preview for a job that stays on its `current` node."""
+    """Return the preview for a job whose spec needs no new placement. `current` is the node that it stays on."""
     name, node = desired.key.display_name, view.node(current)
     tier = node.tier if node else None
     if change.restarts_in_place(job):
@@ -286,7 +294,10 @@ def _unchanged(job: Job, desired: ExpectedJob, change: BundleChange, view: Fleet
 def _assign_elsewhere(
     request: Request, view: FleetView, provisioner: Provisioner, current_node: str
 ) -> Assignment | None:
-    """Find another node for an instance that overlaps with the old one. Returns None if no other node fits."""
+    """Place the job's new instance on a different node, so that the old instance can keep running while it starts.
+
+    Returns None if the job fits nowhere else.
+    """
     elsewhere = replace(request, excluded={**request.excluded, current_node: "it is running the old instance"})
     assignment = provisioner.assign(elsewhere, view, PLANNED, full=True)
     return None if assignment.placed is None else assignment
@@ -354,7 +365,7 @@ def _scheduled(
 
 
 def _too_late(schedule: Schedule, pool: Pool, name: str) -> str:
-    """Return a warning if an instance could take longer to launch than the run may wait, or an empty string."""
+    """Return a warning if the named tier's launch timeout exceeds the cron job's start deadline, or an empty string."""
     tier = pool.spec.tier(name)
     if tier is None or schedule.start_within_seconds >= tier.provision_timeout_seconds:
         return ""

@@ -17,5 +17,8 @@ class PlanReader(FleetReader):
         super().__init__(tx, fleet, 0.0)
 
     def sold_out(self, pool: str) -> Sequence[LaunchBackoff]:
-        """Changing a pool clears its capacity errors. A draft discards that write, so emulate it here."""
+        """Return the pool's launch backoffs, or none if the previewed change modifies the pool.
+
+        Applying a pool change clears its backoffs. A draft transaction discards that write, so it is emulated here.
+        """
         return () if has_new_spec(self._tx, Ref("pool", pool)) else super().sold_out(pool)

@@ -45,7 +45,10 @@ class Replay:
 
 
 def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
-    """Rerun a decision against the fleet as it was then. Returns None if the event is not a job placement decision."""
+    """Repeat a placement decision against the fleet as it was at the time, and compare the two results.
+
+    Returns None if the event is not a job's placement decision.
+    """
     record = events.by_id(tx, event)
     if record is None or record.type not in DECISIONS or record.ref.kind != "job" or "replay" not in record.payload:
         return None
@@ -106,7 +109,7 @@ KINDS = ("job", "node", "pool")
 
 
 def _without_wording(result: Document) -> Document:
-    """Drop the sentences from a summary, since other releases word them differently."""
+    """Remove the human-readable messages from a placement summary, since their wording varies between releases."""
     return {**result, "sentence": "", "refused": sorted(result["refused"].values())}
 
 
@@ -167,7 +170,11 @@ def _services(documents: Mapping[Ref, Document]) -> Iterator[Service]:
 
 
 def _reasons(spec: NodeSpec, status: NodeStatus) -> Iterator[str]:
-    """Cordons and dedications take effect when the spec is written. Other reasons come from the status."""
+    """Yield the node's NoSchedule reasons.
+
+    Cordons and tenant dedications are read from the spec, because they take effect as soon as it is written. All other
+    reasons are read from the status.
+    """
     yield from (["cordoned"] if spec.cordoned else [])
     yield from (f"dedicated={taint.value}" for taint in spec.taints)
     for row in status.no_schedule:

@@ -34,10 +34,13 @@ MAX_CANDIDATES = 10
 
 
 def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: FleetView) -> Document:
-    """Return {fits, candidates: [{node, atoms, score}], reason?, preemptible?}, with the best candidate first.
+    """Preview where the reservation would be booked.
 
-    For a gang, the candidates are the members of the best placement. A booked reservation stays where it is if it still
-    fits. The best candidate is claimed on `scratch`, a copy of the view. Ties are not broken randomly.
+    The result has the form {fits, candidates: [{node, atoms, score}], reason?, preemptible?}. Candidates are listed
+    best first, and ties are not broken at random. For a gang, there is one candidate per member. A reservation that is
+    already booked stays on its nodes if it still fits there.
+
+    The previewed booking is added to `scratch`, a copy of the fleet view, so that later previews take it into account.
     """
     reader = PlanReader(tx, fleet)
     pool = reader.by_name(Pool, resource.spec.pool)
@@ -111,7 +114,10 @@ def _candidate(ranked: Ranked, request: Request, view: FleetView, policy: PoolPo
 def _preempting(
     reader: FleetReader, resource: Reservation, request: Request, view: FleetView, policy: PoolPolicy
 ) -> Document:
-    """List the reservations that would be preempted. Empty if preemption is not allowed or would not be enough."""
+    """Return the preview's `preemptible` field, which names the reservations that would have to be preempted.
+
+    The result is empty if this reservation may not preempt others, or would not fit even if it did.
+    """
     preemptible = NOTHING_OCCUPIED if resource.spec.preemptible else occupied(reader, resource)
     result = (
         find_victims(resource, request, view, policy, preemptible, reader.now) if preemptible.reservations else None

@@ -23,7 +23,10 @@ from rmctl.store.db.transaction import Tx
 
 
 def preview_service(tx: Tx, service: NodeService, fleet: Fleet, planned: PlannedFleet) -> tuple[Preview, ...]:
-    """Return one preview per node, in node order. A job that is restarted releases its capacity first."""
+    """Return one preview for each node that the service selects.
+
+    If a job would be restarted, its current capacity is released before the new version is placed.
+    """
     return tuple(_previews(PlanReader(tx, fleet), service, planned))
 
 

@@ -14,7 +14,10 @@ from rmctl.store.db.transaction import Tx
 
 
 def plan_spares(tx: Tx, spares: SparePool, fleet: Fleet, planned: PlannedFleet) -> str:
-    """Add instances for the missing spares to `planned`. Returns the reason for any shortfall, or an empty string."""
+    """Add an instance to the planned fleet for each spare that the spare pool is missing.
+
+    Returns the reason why some of them cannot be launched, or an empty string if all of them can.
+    """
     reader = PlanReader(tx, fleet)
     view = SparePoolController().observe(spares, reader)
     provisioner, nodes = view.provisioner, view.tier_nodes

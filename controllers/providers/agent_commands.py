@@ -3,8 +3,8 @@
 StartJob and PrepareJob requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A StopJob request
 contains `instance`, plus `graceSeconds` if it overrides the job's grace period.
 
-PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the move's number. The `payload` is
-the target's message for PauseOutput, and the source's position for ApplyPosition.
+PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the migration's sequence number. In
+PauseOutput, `payload` is a message from the new instance. In ApplyPosition, it is the old instance's output position.
 
 A WriteFiles request contains `instance`, `files` in the same form as the job spec, and the `signal` name.
 
@@ -53,7 +53,7 @@ PLACEMENT_FIELDS = {
 
 @dataclass(frozen=True)
 class File:
-    """A job's file. If `fill` is set, the node substitutes the references in its text."""
+    """A file to write for a job. If `fill` is set, the node expands the `${…}` references in its text."""
 
     path: str
     text: str = field(repr=False)
@@ -105,7 +105,7 @@ class StartJob(StartRequest):
     effect: str
     fingerprint: str
     prepare: bool = False
-    """Admit the instance and hold its capacity, but do not start it until StartPrepared."""
+    """If True, the agent admits the instance and holds its capacity, but waits for StartPrepared to start it."""
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The values of the spec's `secretEnv`."""
     login: str = field(default="", repr=False)
@@ -157,7 +157,10 @@ class ForgetJob:
 
 @dataclass(frozen=True)
 class ExecJob:
-    """Run a command alongside a running instance. This is not an effect: `effect` only correlates the response."""
+    """Run a command alongside a running instance.
+
+    No effect is stored for this command. The `effect` field is only an id for matching the response to the request.
+    """
 
     effect: str
     instance: str
@@ -169,10 +172,10 @@ class ExecJob:
 
 @dataclass(frozen=True)
 class Handover:
-    """One step of a handover between two instances of a job.
+    """One step of a handover, in which a job's new instance takes over producing output from its old instance.
 
-    `pause` stops the source's output and returns its position. `apply` starts the target's output at that position.
-    `resume` notifies the source that the move has ended.
+    `pause` stops the old instance's output and returns the position that it reached. `apply` starts the new instance's
+    output at that position. `resume` notifies the old instance that the migration has ended.
     """
 
     effect: str
@@ -209,9 +212,10 @@ class PullImage:
 
 @dataclass(frozen=True)
 class ReadOutput:
-    """Read part of an instance's output, or list the instances that have output. Like ExecJob, this is not an effect.
+    """Read part of an instance's output, or list the instances that have output. No effect is stored for this command.
 
-    Reading continues at `position`. Without one, it starts at `since`, or `last_lines` or `last_bytes` before the end.
+    If `position` is set, reading resumes from there. Otherwise, it starts at the time `since`, or covers only the end
+    of the output, as limited by `last_lines` or `last_bytes`.
     """
 
     effect: str

@@ -50,12 +50,12 @@ PAUSE, APPLY, RESUME = "PauseOutput", "ApplyPosition", "ResumeOutput"
 HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
 WRITE = "WriteFiles"
 PULL = "PullImage"
-"""The agent responds immediately, returning `Deferred` with the progress until the node has the image."""
+"""An image pull. The agent does not block on it, but responds with `Deferred` and its progress until it completes."""
 RESPONSE_TIMEOUT_SECONDS = 20.0
 DISCONNECTED_RETRY_SECONDS = 5.0
 """The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
 MISSING_SECRET_RETRY_SECONDS = 5.0
-"""The retry delay for a start that is missing a secret."""
+"""The retry delay for a start command that references a missing secret."""
 MAX_SECRET_BYTES = 1024 * 1024
 """The combined limit for a job's secrets. Linux allows about 2 MiB for a command and its environment."""
 SECRETS_TOO_LARGE = (
@@ -67,7 +67,7 @@ UNAPPLIED_STATES: Mapping[str, frozenset[str]] = {
     PREPARE: frozenset(),
     BEGIN: frozenset({"prepared", "starting"}),
 }
-"""For each effect kind, the instance states in which the effect has not been applied yet."""
+"""For each kind of start effect, the instance states which show that the effect has not been applied yet."""
 ENDING = frozenset({"stopping", "exited"})
 ENDED = frozenset({"terminated", "released"})
 """The phases of a node that no longer exists."""
@@ -166,7 +166,10 @@ class Connections:
         return None
 
     def time_out(self, node: str, effect: str, seconds: float) -> ApplyResult | None:
-        """Time out a command after it has waited for `seconds`. Returns None if its response has already arrived."""
+        """Stop waiting for a command's response, and return the Unknown result to report for it.
+
+        Returns None if the response has already arrived. `seconds` is how long the caller waited, for the message.
+        """
         with self._lock:
             callback = self._callbacks.pop((node, effect), None)
         return None if callback is None else Unknown(f"{node} did not respond within {format_duration(seconds)}")
@@ -223,9 +226,10 @@ class AgentDriver:
     safe: Mapping[str, Safety] = MappingProxyType(
         {**dict.fromkeys((START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE), "token"), PULL: "condition"}
     )
-    """Agents deduplicate commands by effect id or move number, and replay their first response.
+    """Resending a command is safe.
 
-    They also skip pulling an image that they already have.
+    An agent recognizes a duplicate by its effect id or migration number, and repeats its first response. It also skips
+    pulling an image that it already has.
     """
 
     def __init__(
@@ -242,7 +246,10 @@ class AgentDriver:
         self.timeout_seconds = seconds
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
-        """Observe the effect from agent reports. On an unresponsive node, it is Unknown until abandoned."""
+        """Determine from the agent's reports whether the effect has been applied.
+
+        While the node is not responding, the result is Unknown, until the effect can safely be abandoned.
+        """
         if effect.kind == PULL:
             return Absent()  # resending is harmless, and reports the progress
         instance = _instance(effect, reader)
@@ -378,9 +385,11 @@ def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
 
 
 def _is_abandoned(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReader) -> bool:
-    """Return True if an effect on a disconnected node can be abandoned.
+    """Return True if the server can stop waiting for the outcome of an effect on a disconnected node.
 
-    A start on a lost node may have to stay open if the job's `onDisconnect` is `hold` or `stop`.
+    That is the case if the node never booted, no longer exists, or has been declared lost. However, a lost node may
+    have started the job and still be running it. If the job's `onDisconnect` rule forbids replacing that instance, the
+    start effect stays open until an operator runs `rmctl node lost`.
     """
     if node.spec.provider != "agent" and node.status.boot_id is None:
         return True  # the cloud instance never booted

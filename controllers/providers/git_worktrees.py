@@ -26,7 +26,7 @@ SETTINGS = {
     "core.askPass": "",
     "gc.auto": "0",
     "maintenance.auto": "false",
-    # git inherits the definition process's address space limit, and by default it maps entire packs.
+    # git inherits the address space limit of the process that runs definitions, and by default maps whole pack files.
     "core.packedGitWindowSize": "16m",
     "core.packedGitLimit": "128m",
     "pack.threads": "1",
@@ -42,7 +42,7 @@ USER_IN_ADDRESS = re.compile(r"(?<=://)[^/@\s]+@")
 
 
 class Login(NamedTuple):
-    """A token for `site`, such as `https://github.com`. It is never sent to any other host."""
+    """An access token for one Git host. `site` is a URL such as `https://github.com`. No other host gets the token."""
 
     site: str
     token: str
@@ -188,7 +188,10 @@ def _git(directory: str, *args: str, login: Login | None = None, seconds: float 
 
 
 def _kill_tree(pid: int) -> None:
-    """Kill git and its children. The remote helper owns the connection, and would outlive git if the server stalls."""
+    """Kill git and its child processes.
+
+    Git's remote helper holds the network connection, and would keep running after git if the remote server stalls.
+    """
     git = psutil.Process(pid)
     for process in (git, *git.children(recursive=True)):
         with suppress(psutil.Error):

@@ -108,7 +108,10 @@ def _without(query: str, name: str) -> list[str]:
 
 
 def _fit(text: str, fits: Callable[[str], bool]) -> str:
-    """Shorten long lines before dropping the last ones, so that one verbose problem does not hide the others."""
+    """Truncate the text until `fits` accepts it.
+
+    Long lines are shortened before trailing lines are dropped, so that one verbose problem does not hide the others.
+    """
     lines = text.splitlines()
     if len(lines) > MAX_LINES:
         lines = [*lines[:MAX_LINES], TRUNCATED]

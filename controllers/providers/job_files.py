@@ -42,7 +42,10 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
 
 
 def _listed(request: Document, entry: str, *, ready: bool) -> list[Mapping[str, str]]:
-    """Return the values of `${each.address}` and `${each.port}` for each job in a list."""
+    """Return the values of `${each.address}` and `${each.port}` for each job of a bundle entry.
+
+    If `ready` is set, only the entry's ready jobs are included.
+    """
     if not ready:
         return list(request.get("each", {}).get(entry, ()))
     endpoints = request.get("readyLists", {}).get(entry, ())
@@ -50,6 +53,6 @@ def _listed(request: Document, entry: str, *, ready: bool) -> list[Mapping[str, 
 
 
 def known_values(request: Document) -> Mapping[str, str]:
-    """Return the reference values that the server substitutes. The node substitutes all others."""
+    """Return the values of the `${…}` references that the server expands. The node expands all other references."""
     run = {RUN_TIME: request["runTime"]} if "runTime" in request else {}
     return {**request.get("values", {}), **run}

@@ -97,9 +97,10 @@ class Attempt:
 
 
 class MessageDriver:
-    """Retries each message for up to an hour. If a response is lost, the message may arrive twice with the same id.
+    """Sends alert messages, retrying each for up to an hour.
 
-    Each attempt has a timeout and runs in its own thread, so that a slow destination does not delay others.
+    If a response is lost, the message may be delivered twice, with the same id. Each attempt has a timeout and runs in
+    its own thread, so that a slow destination does not delay others.
     """
 
     provider = PROVIDER
@@ -269,7 +270,10 @@ def _status_error(status: int, format_: str) -> str:
 
 
 def _connect(parts: SplitResult, attempt: Attempt) -> http.client.HTTPConnection:
-    """Connect to an address that has already been checked, which prevents DNS rebinding."""
+    """Resolve the URL's host, check that its addresses are allowed, and connect to one of them.
+
+    The name is not resolved again after the check, which prevents DNS rebinding.
+    """
     assert parts.hostname is not None
     encrypted = parts.scheme == "https"
     port = parts.port or (443 if encrypted else 80)
@@ -299,7 +303,11 @@ def connect_to_first(addresses: Sequence[str], port: int) -> socket.socket:
 
 
 def check_address(text: str, *, encrypted: bool) -> None:
-    """Raise Undelivered for forbidden addresses, such as link-local metadata services. Only loopback may skip TLS."""
+    """Raise Undelivered if webhooks may not connect to this IP address.
+
+    Link-local, multicast, unspecified and metadata service addresses are forbidden. Plain HTTP is allowed only on
+    loopback addresses.
+    """
     address = ipaddress.ip_address(text.partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None) or address
     if mapped.is_link_local or mapped.is_multicast or mapped.is_unspecified or mapped == METADATA:

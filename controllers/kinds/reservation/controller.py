@@ -70,11 +70,14 @@ class ReservationView:
     backlog: Sequence[Reservation] = ()
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
-    """The holder's jobs, and the jobs running inside the reservation."""
+    """The jobs that may use the reservation, and any jobs that are already running in it."""
 
 
 def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
-    """Return the reservations on a draining node, so that they move before the drain's migrations choose targets."""
+    """Return the reservations that are booked on the draining node.
+
+    They are reconciled right away, so that they are rebooked before the drain chooses new nodes for their jobs.
+    """
     claims = ledger.list_allocations(tx, node=drain.spec.node)
     return [claim.owner for claim in claims if claim.owner.kind == "reservation"]
 
@@ -107,9 +110,9 @@ class ReservationController:
         return _notify_related(resource, view, self._decide(resource, view, facts))
 
     def _decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
-        """Keep the booking if it is intact and matches the spec. Otherwise rebook, or wait.
+        """Keep the current booking if it is intact and matches the spec. Otherwise, rebook or wait for capacity.
 
-        The old booking is kept until a new one exists, whether the spec changed or a node or device failed.
+        The old booking is not released until a new one replaces it, even if one of its nodes or devices has failed.
         """
         now = whole_milliseconds(facts.now)
         status = resource.status
@@ -140,7 +143,10 @@ class ReservationController:
 
 
 def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision | None:
-    """Rebook on another node, so that the holder's jobs can move into the reservation. This never preempts."""
+    """Move the booking off any draining nodes, so that the reservation's jobs can follow it.
+
+    Returns None if the booking does not need to move, or cannot move yet. Other reservations are never preempted.
+    """
     drained = requests.drained_nodes(view.allocations, view.fleet)
     if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
         return None
@@ -187,7 +193,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
 
 
 def _queue_with(resource: Reservation, view: ReservationView) -> list[Reservation]:
-    """Return the pool's pending reservations, substituting this reconcile's copy of `resource`."""
+    """Return the pool's pending reservations, using the version of this reservation that is being reconciled."""
     return [resource if queued.uid == resource.uid else queued for queued in view.backlog]
 
 
@@ -200,7 +206,10 @@ def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Seq
 
 
 def _take_over(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
-    """Take over the victims' capacity. The claims are ordered so that the ledger can apply them in sequence."""
+    """Book the reservation on the capacity of the reservations that it preempts.
+
+    The ledger applies claims in order, so the preemptions are listed before the new booking.
+    """
     names = _names(resource, preemption_plan.victims)
     allocations = preemption_plan.placed.allocations
     start = allocations[0].starts_at
@@ -219,7 +228,10 @@ def _take_over(resource: Reservation, view: ReservationView, preemption_plan: Pr
 def _report_stopping(
     resource: Reservation, allocations: Sequence[Allocation], now: float, jobs: int, victims: Sequence[str]
 ) -> Decision:
-    """Report a booking that is waiting for preempted jobs to stop. The last job to stop enqueues the reservation."""
+    """Report that the reservation is booked, but is waiting for preempted jobs to stop.
+
+    The reservation is reconciled again when the last of those jobs has stopped.
+    """
     nodes = _nodes(allocations)
     end = allocations[0].ends_at
     owners = f" of {format_names(victims)}" if victims else ""
@@ -245,7 +257,10 @@ def _report_stopping(
 def _report_booking(
     resource: Reservation, view: ReservationView, allocations: Sequence[Allocation], now: float
 ) -> Decision:
-    """Report a booking. The reservation's jobs are enqueued when it starts, and when it is rebooked."""
+    """Report that the reservation is booked or active.
+
+    Its jobs are enqueued when it becomes active, and again if it is rebooked after a spec change.
+    """
     start, end = allocations[0].starts_at, allocations[0].ends_at
     started = start is None or start <= now
     nodes = _nodes(allocations)
@@ -297,7 +312,10 @@ def _wait(
     message: str,
     victims: Sequence[Preemptible] = (),
 ) -> Decision:
-    """Wait for capacity and ask any victims to yield. An existing booking is kept."""
+    """Report that the reservation is waiting for capacity, and keep any booking that it already has.
+
+    `victims` are the reservations that it wants to preempt. Those that have not agreed yet are enqueued.
+    """
     start, end = resource.window(now)
     since = resource.status.waiting_since
     newly_waiting = since is None
@@ -367,19 +385,26 @@ def _is_displaced(resource: Reservation, view: ReservationView) -> bool:
 
 
 def _preemptors(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
-    """Return the reservations that are asking to preempt this one, or have done so since its last full booking."""
+    """Return the names of the reservations that are asking to preempt this reservation.
+
+    Those that preempted it earlier are included too, until it is booked for its full duration again.
+    """
     before = resource.status.preempted_by if _is_displaced(resource, view) else ()
     return tuple(dict.fromkeys((*before, *(view.preemption_requests if view.allocations else ()))))
 
 
 def _preempted(resource: Reservation, view: ReservationView) -> str:
-    """Name the reservations that have preempted this reservation, or return an empty string."""
+    """Format the names of the reservations that preempted this reservation. Returns "" if it was not preempted."""
     preemptors = _preemptors(resource, view) if _is_displaced(resource, view) else ()
     return format_names(preemptors) if preemptors else ""
 
 
 def _notify_related(resource: Reservation, view: ReservationView, decision: Decision) -> Decision:
-    """Enqueue newly accepted preemptors and former victims, and emit an event if this reservation was preempted."""
+    """Extend the decision to notify the other reservations that are involved in a preemption.
+
+    This enqueues each reservation that this one has just agreed to yield to, and each one that it no longer wants to
+    preempt. It also adds a Preempted event if this reservation has just been preempted.
+    """
     status = decision.status
     assert isinstance(status, ReservationStatus)
     agreed = set(status.preempted_by) - set(resource.status.preempted_by)
@@ -425,7 +450,10 @@ def _release(allocations: Sequence[Allocation]) -> tuple[Release, ...]:
 
 
 def _match_spec(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
-    """Return True if the allocations match the current spec. Another reservation's batch may have created them."""
+    """Return True if the allocations were created for the current generation of the reservation's spec.
+
+    The status may not show this yet, because a batch placement can book a reservation during another one's reconcile.
+    """
     prefix = f"{resource.uid}.{resource.generation}."
     return bool(allocations) and all(allocation.id.startswith(prefix) for allocation in allocations)
 

@@ -37,7 +37,11 @@ class PlacerContext:
 
 @dataclass(frozen=True)
 class Placed:
-    """A successful placement. `allocations` belong to this reservation; `claims` cover its whole batch."""
+    """A successful placement.
+
+    `allocations` are this reservation's allocations. `claims` also cover the other reservations that were placed in the
+    same batch, and `wake` lists the reservations to enqueue.
+    """
 
     allocations: tuple[Allocation, ...]
     claims: tuple[Reserve, ...]
@@ -103,7 +107,7 @@ def _placed(reservation: Reservation, request: Request, members: Sequence[Place]
 
 
 class PoolLease:
-    """Places a pool's pending reservations as a batch. Gangs are placed inline, since they are all-or-nothing."""
+    """Places a pool's pending reservations as a batch. A gang is all-or-nothing, so it is placed separately."""
 
     id = "pool-lease"
 

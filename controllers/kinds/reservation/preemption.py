@@ -27,20 +27,20 @@ from rmctl.resources.records.allocation import Allocation
 
 
 class Preemptible(NamedTuple):
-    """A reservation that may be preempted, with its own allocations and those of its jobs."""
+    """A reservation that may be preempted. `claims` lists its allocation ids and those of the jobs running in it."""
 
     uid: str
     ref: Ref
     claims: tuple[str, ...]
     agreed: bool = False
-    """True if it has agreed to be preempted by the requesting reservation."""
+    """True if this reservation has already agreed to yield to the reservation that wants its capacity."""
 
 
 class Occupied(NamedTuple):
     """The capacity in a pool that a higher-priority reservation can take."""
 
     reservations: tuple[Preemptible, ...] = ()
-    """In reverse order of preemption: the last entry is preempted first."""
+    """The preemptible reservations, ordered so that the last entry is the first to be preempted."""
     leaving: tuple[str, ...] = ()
     """Allocations of jobs that are stopping because their reservation has ended."""
 
@@ -49,18 +49,19 @@ NOTHING_OCCUPIED = Occupied()
 
 
 class PreemptionPlan(NamedTuple):
-    """The placement that a reservation gets once these victims have agreed."""
+    """The reservations to preempt, and the placement that the preemptor will get once they have all agreed."""
 
     victims: tuple[Preemptible, ...]
     leaving: tuple[str, ...]
-    """Allocations of jobs that will still be stopping on that capacity."""
+    """The allocation ids of the jobs that must finish stopping before the preemptor can use its capacity."""
     placed: Placed
 
 
 def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
-    """Return the preemptible capacity, excluding paused reservations.
+    """Return the capacity in the pool that this reservation could take from other reservations.
 
-    Reservations that are already being preempted are taken first, followed by the newest.
+    Paused reservations are never preempted. The preferred victims are reservations that are already being preempted,
+    and then the most recently created ones.
     """
     allocations = reader.allocations(pool=resource.spec.pool)
     booked: dict[str, list[Allocation]] = {}
@@ -136,7 +137,7 @@ def start_of(request: Request, now: float) -> float:
 def stopping_jobs(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView, now: float
 ) -> tuple[str, ...]:
-    """Return the allocations of expired jobs that are still using the reservation's capacity."""
+    """Return the allocation ids of preempted or expired jobs that have not yet stopped using the booked capacity."""
     claims = map(fleet.claim, requests.claims_inside(resource, allocations, fleet))
     return tuple(
         claim.allocation for claim in claims if claim is not None and claim.end is not None and claim.end <= now

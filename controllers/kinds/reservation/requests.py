@@ -23,7 +23,7 @@ KUBERNETES = "binding.kubernetes"
 
 
 def request_of(resource: Reservation, now: float, excluded: Mapping[str, str] | None = None) -> Request:
-    """Build the placement request for one member of the reservation."""
+    """Build the reservation's placement request. For a gang, the request describes a single member."""
     spec = resource.spec
     start, end = resource.window(now)
     return Request(
@@ -46,14 +46,17 @@ def request_of(resource: Reservation, now: float, excluded: Mapping[str, str] | 
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:
-    """Return the placer's name for the bundle or job that holds the reservation, or None if the holder is neither."""
+    """Return the reservation's holder as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB, the form that the placer uses.
+
+    Returns None if the reservation is not held by a bundle or a job.
+    """
     holder = (spec.holder or "").removeprefix("bundle/").removeprefix("job/")
     names = holder.split("/")
     return f"{project}/{'.'.join(names)}" if holder and len(names) in (1, 3) else None
 
 
 def capabilities(spec: ReservationSpec) -> tuple[str, ...]:
-    """The capabilities that a node needs for this kind of reservation."""
+    """Return the capabilities that a node must have to host this reservation."""
     if spec.binding == "kubernetes":
         return (KUBERNETES,)
     return (DEVICE_LIMITS,) if spec.devices and not spec.lease else ()
@@ -88,7 +91,7 @@ def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetV
 
 
 def is_damaged(allocations: Sequence[Allocation], fleet: FleetView, lost: Collection[str]) -> bool:
-    """Return True if any node is lost or deleted, or any device is missing or unhealthy."""
+    """Return True if a booked node is lost or deleted, or if a booked device is missing or unhealthy."""
     for booked in allocations:
         node = fleet.node(booked.node)
         if node is None or booked.node in lost:
@@ -118,7 +121,10 @@ def held_amounts(booked: Allocation) -> Held:
 
 
 def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
-    """Return the holder's jobs, and the jobs inside the reservation, which may belong to a former holder."""
+    """Return the jobs of the reservation's holder, plus any other jobs that are running in the reservation.
+
+    The other jobs are left over from a previous holder.
+    """
     nodes = dict.fromkeys(booked.node for booked in allocations)
     inside = (
         booked.owner for node in nodes for booked in reader.allocations(node=node) if booked.inside == resource.uid
@@ -135,7 +141,11 @@ def _holder_jobs(reader: FleetReader, resource: Reservation) -> tuple[Ref, ...]:
 def current_placements(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView
 ) -> tuple[CurrentPlacement, ...]:
-    """Return each member's current placement, listing members with devices in use first. Empty if the gang grew."""
+    """Return the node and devices that each member of the reservation currently holds.
+
+    Members that jobs are using come first, so they are the ones that remain if the gang has shrunk. The result is empty
+    if the spec now asks for more members than are booked.
+    """
     inside = [claim for name in claims_inside(resource, allocations, fleet) if (claim := fleet.claim(name)) is not None]
     used = {(claim.node, device) for claim in inside for device, _ in claim.devices}
     placements = []
@@ -154,20 +164,20 @@ def current_placements(
 
 
 def lost_nodes(reader: FleetReader, allocations: Sequence[Allocation]) -> frozenset[str]:
-    """Return the lost nodes among the allocations' nodes."""
+    """Return the names of the booked nodes that have been declared lost."""
     nodes = (reader.by_name(Node, name) for name in {booked.node for booked in allocations})
     return frozenset(node.name for node in nodes if node is not None and node.status.phase == "lost")
 
 
 def claims_inside(resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:
-    """Return the allocations of the jobs inside the reservation."""
+    """Return the allocation ids of the jobs that are running in the reservation."""
     nodes = (fleet.node(name) for name in dict.fromkeys(booked.node for booked in allocations))
     claims = (claim for node in nodes if node is not None for claim in node.claims.values())
     return [claim.allocation for claim in claims if claim.inside and claim.reservation == resource.uid]
 
 
 def has_full_duration(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
-    """Return True if the booking covers the full duration. Preemption may have cut it short."""
+    """Return True if the booking lasts as long as the spec requests. Preemption can cut a booking short."""
     if not allocations or allocations[0].ends_at is None:
         return True
     spec, start = resource.spec, allocations[0].starts_at or 0.0

@@ -6,7 +6,7 @@ The node controller manages instances only through the effects in `controllers/m
    the join token's hash. The driver sends the launch request, and resends the same bytes until it gets a response.
 2. `applied`: the instance is booting. `external_ref` is the node's `providerId`, such as `eu-central-1/i-0abc`.
 3. `rejected`: no instance exists, and none will appear. `code` is a rejection code that determines the next step,
-   usually a launch in another location. While an effect is open, a second one could create a duplicate instance.
+   usually a launch in another location. Launching again before this point could create a duplicate instance.
 4. Deleting a node waits for an open `run/N` to finish. A launch that is cancelled, or whose node is being deleted,
    becomes `rejected` only when its instance can no longer appear.
 5. A reconcile records `terminate_effect("aws", 1, node, provider_id)` with key `terminate/1`. `applied` means that the

@@ -105,9 +105,9 @@ class MachineAudit:
         self._task.stop()
 
     def prepare(self) -> None:
-        """If effects are held, as on a restored server, run one audit before anything is placed.
+        """Run one audit before any job is placed, if effects are on hold, as they are after a restore from backup.
 
-        The restored store may predate some instances, which the server would otherwise launch again.
+        The backup may predate some running instances. Unless they are adopted, the server would launch duplicates.
         """
         with self._store.read() as tx:
             held = pauses.find_hold(tx) is not None
@@ -115,7 +115,10 @@ class MachineAudit:
             self.settle()
 
     def compare(self) -> tuple[Finding, ...]:
-        """Return the differences without changing anything. If any need fixing, trigger the audit task early."""
+        """Return the discrepancies between the providers and the store, without changing anything.
+
+        If the audit could fix any of them, the background audit is triggered immediately.
+        """
         listed = self._list()
         with self._store.read() as tx:
             all_differences = [difference for region in listed for difference in differences(tx, region)]
@@ -145,7 +148,11 @@ class MachineAudit:
         self._booting.poll()
 
     def _list(self) -> list[RegionListing]:
-        """List all regions. Call this before reading the store, since a launch is recorded before it is sent."""
+        """List the instances in every region.
+
+        Compare the result only with store data that is read afterwards. A launch is recorded before it is sent, so
+        that data is certain to include the launch of every listed instance.
+        """
         with self._store.read() as tx:
             regions = [(driver, name) for driver in self._drivers for name in _regions(tx, driver)]
         return [_listed(driver, name) for driver, name in regions]
@@ -197,7 +204,7 @@ def differences(tx: Tx, region: RegionListing) -> Iterator[Difference]:
 
 
 def _unterminated(tx: Tx, region: RegionListing) -> Iterator[Difference]:
-    """Yield failed terminations. If the region cannot be listed, assume that their instances are still running."""
+    """Yield the instances whose termination has failed. If the region could not be listed, assume they still run."""
     running = (
         None if region.machines is None else {machine.provider_id for machine in region.machines if machine.exists}
     )
@@ -229,9 +236,10 @@ def _launched(tx: Tx, node: Resource[Any, Any]) -> str | None:
 
 
 def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], settle_seconds: float) -> str | None:
-    """Return the id of the node's instance if it has ended, allowing time for a new instance to be listed.
+    """Return the provider id of the node's instance if it has ended unexpectedly and this is not yet recorded.
 
-    `states` maps each listed instance to its state.
+    `states` maps each listed instance to its state. A new instance can take a while to appear in listings, so an
+    unlisted instance counts as ended only if it was launched more than `settle_seconds` ago.
     """
     launch, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
     if launch is None or launch.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
@@ -244,7 +252,10 @@ def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], 
 
 
 def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
-    """Return True if the recorded termination is newer than the last heartbeat, which a server restart resets."""
+    """Return True if the node is already marked as having lost its instance.
+
+    The mark counts only if it is newer than the node's last heartbeat time, which is reset when the server restarts.
+    """
     with suppress(KeyError, ValueError):
         recorded_at = instant(node.annotations[ENDED_ANNOTATION])
         return facts is None or recorded_at > facts.last_heartbeat
@@ -274,9 +285,10 @@ def _settle(tx: Tx, region: RegionListing) -> list[Finding]:
 
 
 def _adopt(tx: Tx, region: RegionListing, machine: CloudInstance) -> str:
-    """Create a node for the instance, reusing its original name and uid if possible, since its agent uses them.
+    """Create a node for an orphaned instance, and return the node's name.
 
-    If the name or uid is taken, the agent is rejected, and the instance is terminated after its startup grace period.
+    The original node's name and uid are reused if possible, because the instance's agent identifies itself with them.
+    If either is taken, the agent cannot join, and the instance is terminated after its startup grace period.
     """
     uid = machine.effect.partition(":")[0]
     is_name_free = (

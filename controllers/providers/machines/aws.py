@@ -85,7 +85,10 @@ FAILURE_KINDS: Mapping[str, FailureKind] = MappingProxyType(
         "ServiceUnavailable": "UNKNOWN",
     }
 )
-"""Keyed by error code. Capacity errors have status 500. Other codes are INVALID below 500, and UNKNOWN otherwise."""
+"""Classifies EC2 errors by code, because the HTTP status is misleading: capacity errors have status 500.
+
+An unlisted code is INVALID if the status is below 500, and UNKNOWN otherwise.
+"""
 NOT_SENT: tuple[tuple[type[Exception], FailureKind], ...] = (
     (exceptions.EndpointConnectionError, "LATER"),
     (exceptions.ConnectTimeoutError, "LATER"),

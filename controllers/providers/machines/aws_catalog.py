@@ -58,7 +58,10 @@ class AwsCatalog(CatalogSource):
         self.region = cloud.region
 
     def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
-        """List matching types. EC2 documents only a trailing `*`, so filter by each pattern's literal prefix."""
+        """List the instance types that may match the query's patterns.
+
+        EC2 filters are documented to support only a trailing `*`, so each pattern is widened to its literal prefix.
+        """
         prefixes = sorted({literal_prefix(pattern) + "*" for pattern in query.patterns})
         with self._calling("ec2:DescribeInstanceTypes", query.region) as ec2:
             return [
@@ -147,7 +150,10 @@ def _filters(name: str, values: Sequence[str]) -> Iterator[list[dict[str, Any]]]
 
 
 def _offering(item: Mapping[str, Any]) -> Offering:
-    """Convert an instance type. Agents detect only NVIDIA GPUs. Older types list i386 as well as x86_64."""
+    """Convert an EC2 instance type to an offering.
+
+    Only NVIDIA GPUs are counted, since agents detect no others. Older types that also support i386 count as x86_64.
+    """
     gpus = [
         GpuShape(model=gpu_model(gpu["Name"]).upper(), count=count)
         for gpu in item.get("GpuInfo", {}).get("Gpus", ())

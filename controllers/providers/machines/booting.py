@@ -50,7 +50,10 @@ class Booting:
     launch: EffectRecord
     provider_id: str
     console_reads_due: int
-    """The number of reads due so far. One is due at half the provision timeout, and another when it expires."""
+    """How many times the console should have been read by now.
+
+    It is read once halfway through the tier's provision timeout, and again when the timeout expires.
+    """
 
 
 class BootWatch:

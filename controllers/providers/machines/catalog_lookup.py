@@ -18,7 +18,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Lookup:
-    """The provider's responses to one query. A part is None if it was not requested or is listed in `problems`."""
+    """The provider's responses to one catalog query.
+
+    A field is None if the query did not need it, or if its API call failed. `problems` holds the error messages.
+    """
 
     query: CatalogQuery
     types: Sequence[Offering] | None
@@ -54,10 +57,11 @@ def look_up(source: CatalogSource, query: CatalogQuery, previous: TierCatalog, n
 
 
 def merge(lookup: Lookup, previous: TierCatalog, nodes: Iterable[Node] = ()) -> TierCatalog:
-    """Return the new catalog. A failed part keeps its previous value, if that is still valid for the new query.
+    """Build a tier's new catalog from a lookup and the previous catalog.
 
-    `previous` may be newer than the lookup if another server stored it, in which case its pinned image wins.
-    `nodes` are the tier's nodes, which supply the reported memory.
+    Where an API call failed, the previous value is kept if it is still valid for the new query. If the previous catalog
+    has a pinned image, that image takes precedence, because another server may have pinned it during the lookup.
+    `nodes` are the tier's nodes, whose agents report how much memory each instance type really has.
     """
     query, previous = lookup.query, _same_region(previous, lookup.query)
     pinned = _pinned(previous, query)
@@ -106,7 +110,10 @@ def _has_same_image(previous: TierCatalog, query: CatalogQuery) -> bool:
 
 
 def _pinned(previous: TierCatalog, query: CatalogQuery) -> str:
-    """Return the stock image ID that is pinned for this `machine` spec, if any. SSM parameters are never pinned."""
+    """Return the image ID that the previous catalog pinned, or "" if the image must be resolved again.
+
+    A stock image stays pinned until the tier's `machine` spec changes. An image from an SSM parameter is never pinned.
+    """
     if previous.query is None or query.image.startswith(SSM_PREFIX) or "image" in previous.problems:
         return ""
     return previous.image if query.image and previous.query.machine == query.machine else ""
@@ -115,7 +122,10 @@ def _pinned(previous: TierCatalog, query: CatalogQuery) -> str:
 def _with_market(
     offering: Offering, lookup: Lookup, previous: TierCatalog, usable_zones: frozenset[str] | None
 ) -> Offering:
-    """Add the zones and price. The highest price across zones is used, so that budgets are not exceeded."""
+    """Return the offering with its zones and hourly price filled in.
+
+    If the price varies between the tier's zones, the highest is used, so that the pool's budget is never exceeded.
+    """
     name = offering.shape.instance_type
     if not matches(name, lookup.query.patterns):
         return _with_shape(offering, price_per_hour=None).model_copy(update={"zones": None})
@@ -143,7 +153,10 @@ def _remembered_memory(catalog: TierCatalog) -> dict[str, int]:
 
 
 def _reported_memory(nodes: Iterable[Node], image: str | None) -> dict[str, int]:
-    """Return the lowest memory reported per type by nodes with this image, since kernel overhead varies by image."""
+    """Return the lowest memory, in MiB, that any node has reported for each instance type.
+
+    Only nodes that booted this image count, because the memory that the kernel reserves varies by image.
+    """
     memory: dict[str, int] = {}
     for node in nodes:
         instance, reported = node.spec.instance, memory_of(node)
@@ -154,7 +167,10 @@ def _reported_memory(nodes: Iterable[Node], image: str | None) -> dict[str, int]
 
 
 def _with_memory(offering: Offering, reported_mib: int | None) -> Offering:
-    """Apply the reported memory, except to flexible shapes, whose next instance may have a different size."""
+    """Return the offering with its usable memory set to the reported amount, or to an estimate if there is no report.
+
+    Reports are ignored for flexible shapes, because the next instance may have a different size.
+    """
     nominal = offering.nominal_memory_mib
     is_reported = reported_mib is not None and not offering.flexible
     memory = min(reported_mib, nominal) if reported_mib is not None and is_reported else usable_memory(nominal)

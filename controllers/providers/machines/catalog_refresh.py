@@ -64,7 +64,10 @@ class CatalogRefresh:
             task.stop()
 
     def refresh(self, provider: str) -> float:
-        """Refresh the provider's due catalogs, and return the seconds until the next is due. Raises Failed."""
+        """Refresh each of the provider's catalogs that is due, and return the seconds until the next refresh.
+
+        Raises Failed if the store cannot be updated.
+        """
         source = self._sources[provider]
         with self._store.read() as tx:
             pools = [pool for pool in resources.list_all(tx, "pool") if isinstance(pool, Pool)]
@@ -96,7 +99,10 @@ class CatalogRefresh:
         return self.refresh(provider) * (1 + MAX_JITTER * self._environment.random().random())
 
     def _refresh_tier(self, source: CatalogSource, pool: Pool, tier: Tier, stored: StoredCatalog | None) -> list[float]:
-        """Refresh the tier's catalog if needed. Returns its next due time, or an empty list if it has no catalog."""
+        """Refresh the tier's catalog if needed.
+
+        Returns a list that holds the time of the next refresh, or an empty list if the tier does not use a catalog.
+        """
         query, now = query_of(tier, source.region), self._environment.now()
         if query is None:
             return []
@@ -173,7 +179,10 @@ def _store_memory(tx: Tx, ref: Ref, tier: str, nodes: Sequence[Node]) -> None:
 
 
 def _put(tx: Tx, pool: Ref, stored: StoredCatalog) -> None:
-    """Store the catalog. A new revision counts as new capacity, so the pool's pending jobs are enqueued in order."""
+    """Store a tier's catalog and enqueue its pool. If the catalog changed, also enqueue the pool's spare pool.
+
+    A changed catalog counts as new capacity, so the pool's pending jobs are retried in backlog order.
+    """
     spares = Ref("spare-pool", pool.name)
     if catalogs.put(tx, pool.name, stored) and resources.contains(tx, spares):
         queue.enqueue(tx, spares)

@@ -25,7 +25,10 @@ class CatalogSource(Protocol):
     region: str
 
     def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
-        """Return at least the matching and declared types, for any architecture, without zones or prices."""
+        """Return the instance types that match the query's patterns or that it names explicitly.
+
+        The result may include other types too. It is not filtered by architecture, and has no zones or prices.
+        """
         ...
 
     def list_zones(self, query: CatalogQuery, types: Sequence[str]) -> Mapping[str, Sequence[str]] | None:

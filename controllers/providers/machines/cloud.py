@@ -55,15 +55,18 @@ class Cloud(Protocol):
     region: str
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
-        """Launch an instance with these tags, or return the instance from an identical earlier call with this token."""
+        """Launch an instance with these tags.
+
+        `token` is an idempotency token: repeating an identical call returns the instance that the first call launched.
+        """
         ...
 
     def terminate(self, region: str, machine: str) -> None:
-        """Terminate an instance by its regional id. Idempotent."""
+        """Terminate an instance. `machine` is its id, without the region prefix. Idempotent."""
         ...
 
     def find(self, region: str, machine: str) -> CloudInstance | None:
-        """Look up an instance by its regional id. Returns None if it does not exist or is not visible yet."""
+        """Look up an instance by its id within the region. Returns None if it does not exist or is not visible yet."""
         ...
 
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:

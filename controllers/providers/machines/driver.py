@@ -37,7 +37,7 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.store.environment import Environment
 
 END = "Terminate"
-"""The effect kind for terminations that specify neither the region nor the attempt."""
+"""An alternative effect kind for terminations, whose request specifies neither a region nor an attempt number."""
 SETTLE_SECONDS = 300.0
 """The maximum time for a call whose response was lost to take effect, and for its instance to be listed."""
 TOKEN_TTL_SECONDS = 23 * 3600.0
@@ -49,7 +49,7 @@ STILL_RUNNING = "STILL_RUNNING"
 """The error code for a termination that the provider has accepted but not performed."""
 REDACTED = "[join token]"
 UNSETTLED = "UNSETTLED"
-"""The error code while waiting for earlier calls to settle. Other results use the failed call's own code."""
+"""The error code while the driver waits to see whether an earlier call, whose response was lost, takes effect."""
 
 
 class StillRunning(Exception):
@@ -68,9 +68,9 @@ class CallHistory:
     """The monotonic time at which this process first saw the effect."""
     attempt: int = 0
     unsettled: dict[int, float] = field(default_factory=dict)
-    """Attempts with an unknown outcome, mapped to the time until which each may still take effect."""
+    """Maps each attempt whose outcome is unknown to the monotonic time until which it may still take effect."""
     rejection: Rejected | None = None
-    """A rejection that becomes final once no earlier call can still succeed."""
+    """A rejection of the launch, which is withheld while an earlier attempt might still create an instance."""
 
 
 @dataclass
@@ -84,9 +84,10 @@ class ThrottleBackoff:
 class MachineDriver:
     """Launches and terminates instances in one cloud.
 
-    A launch with an unknown outcome is resent with the same idempotency token, so it cannot create a second instance.
-    A rejection is final only when no earlier call can still succeed. Correctness does not depend on in-memory state:
-    after a restart, the driver assumes that every earlier call may still take effect.
+    If the response to a launch is lost, the launch is resent with the same idempotency token, so that it cannot create
+    a second instance. The lost call may still take effect for up to `settle_seconds`, so a rejection of the retry is
+    not reported as final until that time has passed. Correctness does not depend on in-memory state: after a restart,
+    the driver assumes that every earlier call may still take effect.
 
     A termination is never rejected. It is retried until the provider confirms that the instance is gone.
     """
@@ -134,10 +135,12 @@ class MachineDriver:
         return _redacted(self._cloud.console_output(*self._split(provider_id)), join, user_data)
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
-        """Look up the effect's instance.
+        """Ask the provider whether the launch or termination has taken effect, and return Applied if it has.
 
-        Absent normally causes the call to be resent. Nothing is resent for an effect that is no longer wanted, so
-        in that case Absent is returned only once no earlier call can succeed.
+        Otherwise the result is normally Absent, and the runtime resends the call. However, the call is not resent if
+        the effect was cancelled, its node is being deleted, or the launch was rejected or has expired. In those cases,
+        Absent would close the effect while an earlier call, whose response was lost, could still create an instance.
+        To avoid leaking that instance, the result is Unknown until `settle_seconds` have passed since that call.
         """
         calls = self._history_of(effect)
         if effect.kind == RUN and effect.cancelled and not calls.unsettled:  # no call has reached the provider
@@ -161,7 +164,11 @@ class MachineDriver:
         return Absent()
 
     def apply(self, effect: EffectRecord) -> ApplyResult:
-        """Make one call. A rejected launch is final only if no earlier call can still succeed."""
+        """Send one launch or termination request to the provider.
+
+        If a launch is rejected while an earlier attempt might still create an instance, the result is Unknown. The
+        rejection is saved, and returned by a later call once that is no longer possible.
+        """
         calls = self._history_of(effect)
         if calls.rejection is not None:
             self._forget(effect)
@@ -273,7 +280,10 @@ class MachineDriver:
         return True
 
     def _find_launched(self, effect: EffectRecord, calls: CallHistory) -> str | None:
-        """Return the id of the effect's instance. If it has ended, record a rejection for `apply` to return."""
+        """Return the id of the instance that this effect launched, or None if no such instance is running.
+
+        If the instance was launched but has already terminated, save a rejection for the next `apply` to return.
+        """
         region = effect.request["region"]
         machines = self._cloud.list_all(region, {FLEET_TAG: self.fleet, EFFECT_TAG: effect.id}) if region else ()
         existing = next((machine for machine in machines if machine.exists), None)
@@ -289,7 +299,7 @@ class MachineDriver:
         return None if machine is None or machine.exists else machine.provider_id
 
     def _launched_by(self, effect: EffectRecord, region: str) -> list[str]:
-        """Return the ids of existing instances that were launched for the same node."""
+        """Return the ids of the existing instances that were launched for the node that owns this effect."""
         prefix = f"{effect.uid}:"
         return [
             machine.provider_id
@@ -303,7 +313,11 @@ class MachineDriver:
         return region or self._cloud.region, machine
 
     def _history_of(self, effect: EffectRecord) -> CallHistory:
-        """Return the effect's call history. Attempts that this process did not see are assumed to have just ended."""
+        """Return the effect's call history, creating it if necessary.
+
+        Attempts that this process did not make, such as those before a restart, have an unknown outcome. They are
+        treated as if their responses had been lost just now.
+        """
         now = self._environment.monotonic()
         with self._lock:
             calls = self._calls.get(effect.id)
@@ -323,7 +337,10 @@ class MachineDriver:
         return self._environment.monotonic() + self.settle_seconds
 
     def _unsettled_seconds(self, calls: CallHistory) -> float:
-        """Return the seconds during which an earlier call may still take effect. No call may still be in flight."""
+        """Return how many more seconds an earlier call with an unknown outcome may still take effect, or 0.
+
+        Must not be called while a request for this effect is in flight.
+        """
         remaining = max(calls.unsettled.values(), default=0.0) - self._environment.monotonic()
         return min(max(remaining, 0.0), self.settle_seconds)
 
@@ -363,7 +380,10 @@ def _rejected(code: RejectionCode, message: str) -> Rejected:
 
 
 def _unsettled(rejection: Rejected) -> Unknown:
-    """Keep the effect open but attach the rejection, so that the node's jobs need not wait for it to settle."""
+    """Return an Unknown result that carries the rejection's message and code.
+
+    The effect stays open, but the node's jobs can see the error and move on without waiting for it to become final.
+    """
     return Unknown(rejection.error, rejection.code)
 
 

@@ -24,9 +24,10 @@ Template = Mapping[str, Any]
 def run_parameters(
     request: MachineRequest, tags: Mapping[str, str], template: Template, root_device: str | None
 ) -> dict[str, Any]:
-    """Return all parameters except the client token. The image's `root_device` is needed only for a root volume.
+    """Return all RunInstances parameters except the client token.
 
-    A request stored by an earlier release must produce the same parameters, or EC2 rejects its token.
+    `root_device` is the device name of the image's root volume, needed only if the request configures that volume.
+    A request stored by an earlier release must still produce the same parameters, or EC2 rejects the retry's token.
     Raises CallFailed if the template conflicts with the request.
     """
     conflict = next(_conflicts(request, template, root_device), None)
@@ -133,7 +134,10 @@ def _network(request: MachineRequest, template: Template) -> dict[str, Any]:
 
 
 def _interfaces(request: MachineRequest, inherited: list[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Apply the tier's subnet and groups to the primary interface. Other interfaces in its subnet move with it."""
+    """Return the template's network interfaces, with the tier's subnet and security groups set on the primary one.
+
+    Any other interface that has no subnet, or that shared the primary's subnet, is also moved to the tier's subnet.
+    """
     interfaces = [dict(interface) for interface in inherited]
     primary = next((nic for nic in interfaces if not nic.get("DeviceIndex") and not nic.get("NetworkCardIndex")), None)
     if primary is None:

@@ -49,9 +49,9 @@ FAILURE_KINDS: Mapping[str, FailureKind] = MappingProxyType(
         "TooManyRequests": "THROTTLED",
     }
 )
-"""Keyed by error code. Other codes are INVALID below status 500, and UNKNOWN otherwise."""
+"""Classifies OCI errors by code. An unlisted code is INVALID if the status is below 500, and UNKNOWN otherwise."""
 NO_CAPACITY_PHRASES = ("out of host capacity", "out of capacity")
-"""Lowercase message fragments. OCI reports insufficient capacity with the status and code of an internal error."""
+"""Phrases that identify a capacity error, which OCI reports with the same status and code as an internal error."""
 STATES: Mapping[str, Any] = MappingProxyType(
     {
         "PROVISIONING": "starting",
@@ -67,7 +67,7 @@ LATE_FAILURES: Mapping[FailureKind, RejectionCode] = MappingProxyType(
 )
 """Maps the classification of a work request's error to the reason why the instance ended."""
 INVALID_CODES = frozenset({"InvalidParameter", "MissingParameter", "RelatedResourceNotAuthorizedOrNotFound"})
-"""Codes that indicate a bad request. Work request errors have no HTTP status to distinguish them by."""
+"""Error codes that indicate a bad request. They are listed because a work request's errors have no HTTP status."""
 PAGE_SIZE = 500
 MAX_CACHED_REASONS = 10_000
 CONSOLE_HISTORY_BYTES = 1024 * 1024
@@ -143,7 +143,7 @@ class Oci(Cloud):
             return self._machines(region, (item for item in instances if has_tags(item.freeform_tags or {}, tags)))
 
     def console_output(self, region: str, machine: str) -> str:
-        """Capture a console history, wait for it, read it and delete it."""
+        """Return the tail of the console output. OCI provides it through a temporary "console history" resource."""
         with _translate_errors():
             compute = self._client(ComputeClient, region)
             history = compute.capture_console_history(models.CaptureConsoleHistoryDetails(instance_id=machine)).data.id
@@ -254,7 +254,10 @@ class Oci(Cloud):
         return tuple(machines)
 
     def _launch_failure(self, region: str, machine: str) -> EndReason:
-        """Return the errors from the instance's launch work request. The result is cached once the request finishes."""
+        """Return the reason why the instance's launch failed, or NO_REASON if it did not fail.
+
+        The reason comes from the launch's work request, and is cached once that request has finished.
+        """
         with _translate_errors():
             client = self._client(WorkRequestClient, region)
             requests = self._paginate(client.list_work_requests, resource_id=machine)

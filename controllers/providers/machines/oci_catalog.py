@@ -36,7 +36,7 @@ class OciCatalog(CatalogSource):
             return [_offering(shape) for shape in shapes if shape.ocpus and shape.memory_in_gbs]
 
     def list_zones(self, query: CatalogQuery, types: Sequence[str]) -> Mapping[str, Sequence[str]] | None:
-        """List shapes once per tier zone, since a shape does not report its availability domains."""
+        """Return the zones that offer each type. Shapes do not list their zones, so each zone is queried separately."""
         zones = defaultdict(list)
         for zone in query.zones:
             listing = self._cloud.listing("list_shapes", query.region, availability_domain=zone)

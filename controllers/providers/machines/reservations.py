@@ -29,7 +29,10 @@ class CapacityReservation:
 def classify_reservation_errors(
     request: MachineRequest, find: Callable[[str, str], CapacityReservation | None]
 ) -> Iterator[None]:
-    """Convert a rejection to NO_CAPACITY if the request's reservation explains it. `find` takes a region and an ID."""
+    """Reclassify a failed launch as NO_CAPACITY if its capacity reservation is full, inactive or does not match.
+
+    `find` looks up a capacity reservation by region and ID.
+    """
     try:
         yield
     except CallFailed as error:
