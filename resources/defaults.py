@@ -11,8 +11,11 @@ from typing import Any
 
 DEFAULT_POOL = "default"
 DEFAULT_REQUIREMENTS: Mapping[str, Any] = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
-"""These defaults are written into each job's spec rather than declared on `Requirements`. Run fingerprints omit model
-defaults, so a job that sets one of these values explicitly would otherwise get a new fingerprint and restart."""
+"""The default requirements, which are written into each job's spec rather than declared on `Requirements`.
+
+Run fingerprints omit values that equal a model default. If these became model defaults, a job that sets one of them
+explicitly would get a new fingerprint and restart.
+"""
 MERGED_BY_NAME = ("env", "files")
 
 
@@ -49,7 +52,8 @@ def with_defaults(entry: Mapping[str, Any]) -> dict[str, Any]:
 def service_entry(name: str, job: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a node service's job to a bundle entry.
 
-    A service with its own requirements does not inherit `onRuntimeFailure`, so it can use a template that sets `drop`.
+    A service that sets `requirements` does not inherit `onRuntimeFailure` from its template. This lets it use a
+    template that sets `drop`, which node services do not allow.
     """
     entry = {**job, "jobName": name, "restartOn": "always"}
     if "requirements" in job:

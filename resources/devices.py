@@ -18,7 +18,7 @@ MAX_NUMA = 65535
 
 @dataclass(frozen=True)
 class Device:
-    """A device as reported by its node. Attribute values are strings, in their JSON spelling."""
+    """A device as reported by its node. All attribute values are strings; other types are encoded as JSON."""
 
     id: str
     kind: str
@@ -30,7 +30,10 @@ class Device:
     parent: str | None = None
     """The id of the physical device that this one is a partition of."""
     links: dict[str, str] = field(default_factory=dict)
-    """The link type to each other device on the node, by id: NV, PIX, PXB, PHB, NODE or SYS."""
+    """How this device is connected to each other device on the node, keyed by the other device's ID.
+
+    The value is NV, PIX, PXB, PHB, NODE or SYS.
+    """
 
 
 class Booking(NamedTuple):

@@ -19,7 +19,7 @@ PACKAGE = "rmctl."
 
 
 def field_descriptions(model: type) -> dict[str, str]:
-    """Return one-line descriptions by attribute name. A field without a docstring inherits its base class's."""
+    """Return each field's description on one line, by attribute name. Descriptions are inherited from base classes."""
     descriptions: dict[str, str] = {}
     for base in reversed(model.__mro__):
         if base.__module__.startswith(PACKAGE):
@@ -29,7 +29,7 @@ def field_descriptions(model: type) -> dict[str, str]:
 
 @cache
 def _by_class(module: str) -> dict[str, dict[str, str]]:
-    """Return field docstrings by class. If the source is not installed, return {}, and schemas have no descriptions."""
+    """Return a module's field docstrings by class name, or an empty dict if its source is not installed."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except OSError:

@@ -28,7 +28,10 @@ def overlap(start: float | None, end: float | None, first: float | None, last: f
 
 
 def effective_end(end: float | None, now: float | None) -> float | None:
-    """Return when a job's allocation ends, or None if the job has overrun it: it counts until the job has stopped."""
+    """Return the end time of a job's allocation, or None if that time has passed.
+
+    A job that runs past its end time keeps holding the capacity until it has stopped.
+    """
     return None if end is not None and now is not None and end <= now else end
 
 
@@ -38,7 +41,10 @@ def held_at(holds: Iterable[Hold], at: float) -> int:
 
 
 def peak(holds: Iterable[Hold], start: float | None, end: float | None) -> int:
-    """Return the peak total held within the window. Jobs inside a reservation are not counted twice."""
+    """Return the highest total amount held at any time from `start` to `end`.
+
+    Amounts that jobs use inside a reservation are not counted again on top of that reservation.
+    """
     overlapping = [hold for hold in holds if overlap(hold.start, hold.end, start, end)]
     instants = {start, *(hold.start for hold in overlapping if _within(hold.start, start))}
     return max(_total([hold for hold in overlapping if _covers(hold, at)]) for at in instants)

@@ -70,7 +70,8 @@ class Kind:
     propose: Propose | None = None
     """For a custom kind, the function that validates a spec and returns the initial status."""
     head_start_seconds: float = 0.0
-    """A priority boost: the work queue treats this kind's keys as if they became ready this much earlier."""
+    """A priority boost: the work queue treats this kind's keys as if they had become ready this many seconds earlier.
+    """
     bulk_lane: bool = False
     """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
     one_shot: bool = False

@@ -17,7 +17,10 @@ VALUE_RULE = "expected letters, digits, - _ and ., starting and ending with a le
 
 
 def uses_label(bundle: str) -> str:
-    """Return the label for references to a bundle. Long names may collide, which only causes an extra reconcile."""
+    """Return the label key that marks jobs referencing this bundle.
+
+    Long bundle names are truncated and may share a key, which only causes an extra reconcile.
+    """
     return f"{USES}{bundle[:50].rstrip('-')}"
 
 

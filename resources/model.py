@@ -55,9 +55,9 @@ def _complete_schema(schema: dict[str, Any], model: type[BaseModel]) -> None:
 
 
 def _rename_bounds(schema: object) -> None:
-    """Rename bounds to JSON Schema keywords.
+    """Rename numeric bounds such as `ge` to their JSON Schema keywords, such as `minimum`.
 
-    pydantic emits its own names, such as `ge`, for bounds that follow a validator, as they do on `Int`.
+    pydantic emits its own names for bounds that are declared after a validator, as they are on `Int`.
     """
     if isinstance(schema, list):
         for inner in schema:

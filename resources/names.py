@@ -15,7 +15,7 @@ BUILT_IN_PREFIX = "builtin-"
 RESERVED_KINDS = frozenset({"pool", "node", "bundle", "job", "reservation", "template", "schedule", "webhook"})
 """The kinds in the first release. Never extend this set: users may already have defined any other name."""
 STORED_NAMES_HEADER = "Rmctl-Stored-Kinds"
-"""Sent by clients that resolve kind names themselves, so that the server takes their paths literally."""
+"""The HTTP header with which a client says that the kind in its URL is already the stored name."""
 TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,126}", re.ASCII)
 """The syntax of event, condition and effect types, and of finalizers."""
 MAX_LABEL = 63
@@ -108,7 +108,7 @@ def key_problem(key: str) -> str | None:
 
 
 def to_wire_name(key: str) -> str:
-    """Return a key's name in URLs: the key itself if it is a valid name, otherwise `x-` plus a digest prefix."""
+    """Return the name used for a key in URLs: the key itself if it is a valid name, otherwise `x-` and a short hash."""
     if len(key) <= MAX_SUBDOMAIN and SUBDOMAIN.fullmatch(key):
         return key
     import hashlib  # noqa: PLC0415 - imported lazily, since clients need it only for such keys

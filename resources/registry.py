@@ -52,7 +52,7 @@ KINDS: tuple[Kind, ...] = (
 BUILT_IN = frozenset(kind.name for kind in KINDS)
 BY_NAME = {kind.name: kind for kind in KINDS}
 BY_CLASS = {kind.resource: kind for kind in KINDS}
-"""Built-in kinds only, because all custom kinds share one class."""
+"""Maps resource classes to built-in kinds. Custom kinds are omitted because they all share one class."""
 BY_PLURAL = {kind.plural: kind for kind in KINDS}
 DEFINED_ORDER = 90
 SHORT = {"pull-request": ("pr",)}
@@ -88,7 +88,8 @@ def stored_name(name: str) -> str:
 def resolve(name: str) -> str:
     """Convert a kind's name or plural, as written in a manifest, URL or trigger, to its stored form.
 
-    A shadowed name still refers to the custom kind, as it did before the upgrade. `builtin-NAME` selects the built-in.
+    If a custom kind shadows a built-in kind, the plain name refers to the custom kind, as it did before the built-in
+    kind was added. `builtin-NAME` selects the built-in kind.
     """
     unprefixed = name.lower().removeprefix(BUILT_IN_PREFIX)
     kind = BY_NAME.get(unprefixed) or BY_PLURAL.get(unprefixed)
@@ -100,7 +101,7 @@ def resolve(name: str) -> str:
 
 
 def kind_of_document(name: str, expected: Kind | None) -> Kind | None:
-    """Return a manifest's kind. `expected`, the kind in the request URL, disambiguates two kinds with one name."""
+    """Return a manifest's kind. If two kinds share its name, prefer `expected`, the kind in the request URL."""
     if expected is not None and expected.name in (name, stored_name(name)):
         return expected
     return kind_named(resolve(name))

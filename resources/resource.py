@@ -15,7 +15,7 @@ from rmctl.resources.model import BrokenRule, Frozen, merged_by
 from rmctl.resources.names import Ref
 
 KEY_ANNOTATION = "rmctl/key"
-"""The annotation that stores a key that is not a valid name."""
+"""The annotation that stores a resource's key if the key cannot be used as its name."""
 
 
 class Spec(Frozen):

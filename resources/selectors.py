@@ -57,7 +57,7 @@ class Expression:
 
     @property
     def exact(self) -> bool:
-        """Whether only a single value matches."""
+        """Whether the expression is a simple equality, which exactly one value satisfies."""
         return self.operator == "In" and len(self.values) == 1
 
     def holds(self, value: Scalar | None) -> bool:

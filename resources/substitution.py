@@ -22,7 +22,7 @@ RUN_TIME = "run.time"
 OWN_PORT = "port"
 EACH_ADDRESS = "each.address"
 EACH_PORT = "each.port"
-"""In a file with `each`, these refer to each of the entry's jobs in turn."""
+"""In a file with `each`, these two references resolve to the address and port of each job in turn."""
 
 
 def reference_names(text: str) -> tuple[str, ...]:

@@ -21,6 +21,6 @@ def of_node_service(ref: Ref, spec: Document) -> list[Ref]:
 
 
 def of_node(_ref: Ref, spec: Document) -> list[Ref]:
-    """Return a spare's `warmFor` templates. The refs have no project, because the names match in every project."""
+    """Return references to a spare node's `warmFor` templates. They have no project, so they match in every project."""
     spare = spec.get("spare") or {}
     return [Ref("template", name) for name in spare.get("warmFor") or spare.get("warm_for") or ()]

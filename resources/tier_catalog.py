@@ -80,7 +80,7 @@ class TierCatalog(Frozen):
         return {offering.shape.instance_type: offering for offering in self.types}
 
     def zones_of(self, subnets: tuple[str, ...], zones: tuple[str, ...]) -> frozenset[str] | None:
-        """Return the zones where a tier with these subnets and zones launches, or None if it could be any zone."""
+        """Return the zones that a tier launches in, given its subnets and zones, or None if it could be any zone."""
         if subnets:
             known = all(subnet in self.subnet_zones for subnet in subnets)
             return frozenset(self.subnet_zones[subnet] for subnet in subnets) if known else None

@@ -95,7 +95,8 @@ def _field_errors(
 def _is_consequence(error: ErrorDetails, others: Iterable[ErrorDetails]) -> bool:
     """Return True if this error is only a side effect of another.
 
-    Invalid items do not count toward a list's length, and a default derived from an invalid field cannot be computed.
+    For example, a list is reported as too short because its invalid items are not counted, or a default cannot be
+    computed because it is derived from an invalid field.
     """
     if error["type"] == "too_short":
         depth = len(error["loc"])
@@ -242,7 +243,10 @@ def _limit_code(path: str, kind: str) -> str:
 
 
 def _rule_error(model: type[BaseModel], path: str, error: Exception, value: object) -> FieldError:
-    """Convert a model validator's error. A custom kind's validator names a field with a `FIELD: ` message prefix."""
+    """Convert a model validator's exception to a FieldError.
+
+    A custom kind's validator can attribute the error to a field by starting its message with `FIELD: `.
+    """
     if isinstance(error, InvalidField):
         return FieldError(f"{path}.{error.field}", error.message)
     text = str(error)

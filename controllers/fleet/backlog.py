@@ -19,7 +19,7 @@ from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 
 MAX_REFRESHED = 64
-"""A backlog up to this size is fully replanned after a round of offers, to keep every status message current."""
+"""The largest backlog in which every entry is reconciled after a round of offers, to refresh its status message."""
 Pending = Job | Reservation
 
 
@@ -31,15 +31,16 @@ class Entry(NamedTuple):
     resource: Pending
     shape: Hashable
     request: Request | None
-    """Set if the job is unschedulable and needs unreserved capacity. Its siblings' requirements are not included."""
+    """The placement request, if the job is unschedulable and needs unreserved capacity. Siblings are not included."""
 
 
 class Backlog:
-    """Groups pending jobs by shape, and offers capacity to the head of one shape at a time.
+    """Offers freed capacity to a pool's pending jobs, one job at a time.
 
-    New capacity unblocks all shapes. An offer is a reconcile: if the job is still pending with the same shape
-    afterwards, no other job of that shape can fit either, so the shape is blocked again. All state is derived from
-    stored resources.
+    Jobs that fit on the same nodes have the same shape, and only the highest-ranked job of a shape gets an offer. To
+    make an offer, the backlog enqueues the job for a reconcile. If the job is still pending with the same shape
+    afterwards, no other job of that shape can fit either, so the shape is blocked: it gets no more offers until new
+    capacity unblocks all shapes. All state is derived from stored resources.
     """
 
     def __init__(self, view: FleetView, *, by_name: bool) -> None:
@@ -124,7 +125,10 @@ class Backlog:
         return head is not None and head.rank < entry.rank
 
     def defer(self, uid: str) -> None:
-        """Schedule a separate offer for an outranked job, which is known to fit even if its shape's head does not."""
+        """Schedule a separate offer for a job that found a node but had to yield to a higher-ranked job.
+
+        The job is known to fit, so it must get an offer even if the first job of the same shape does not fit.
+        """
         entry = self._entries.get(uid)
         if entry is None:
             return
@@ -179,15 +183,16 @@ class Backlog:
 
 
 def _rank(resource: Pending) -> tuple[bool, int, float]:
-    """Rank by priority, then by age.
+    """Return the backlog sort key: highest priority first, then longest wait.
 
-    Preempting reservations rank first. Otherwise their victims would be granted capacity, only to lose it again.
+    Reservations that preempt others rank first. Otherwise, the jobs and reservations that they are about to preempt
+    would be granted capacity, only to lose it again.
     """
     since = resource.status.waiting_since or resource.created_at
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, 0, since
     if resource.spec.role == "backup" and _reason(resource) == "Starting":
-        since = resource.status.planned_at or since  # it just yielded to its primary
+        since = resource.status.planned_at or since  # the backup has just yielded to its primary
     return True, -resource.spec.priority, since
 
 
@@ -197,10 +202,11 @@ def _reason(job: Job) -> str:
 
 
 def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Request | None]:
-    """Return the shape and request for the job's `Entry`. Jobs with the same shape fit on the same nodes.
+    """Return the job's shape and placement request. Jobs with the same shape fit on the same nodes.
 
-    Sibling rules are compared as written, not resolved to nodes, so a shape never goes stale. Jobs that are waiting
-    for something other than capacity are enqueued by other events, and are grouped by their reason for waiting.
+    Rules that refer to sibling jobs are compared as written, not resolved to nodes, so a shape never goes stale. Jobs
+    that are waiting for something other than capacity are enqueued by other events, and are grouped by their reason for
+    waiting.
     """
     status = job.status
     state = (_reason(job), status.data_node)

@@ -25,7 +25,10 @@ from rmctl.store.notifications import JobOutranked
 
 @dataclass(frozen=True)
 class Reserve:
-    """Claim capacity on a node, provided it is free and the node has these labels. The value "*" matches anything."""
+    """Allocate capacity on a node, provided that the capacity is free and the node has the required labels.
+
+    The label value "*" matches any value.
+    """
 
     allocation: Allocation
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -37,7 +40,7 @@ class Reserve:
             spares.consume(tx, self.allocation.node)
 
     def _check_reservation(self, tx: Tx, owner: Resource[Any, Any]) -> None:
-        """Raise InsufficientCapacity if the allocation belongs to another reservation that changed after planning."""
+        """Raise InsufficientCapacity if the allocation is for another reservation that has changed since planning."""
         allocation = self.allocation
         if allocation.owner.kind != "reservation" or allocation.uid == owner.uid:
             return
@@ -54,7 +57,7 @@ class Release:
     allocation_id: str
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
-        """Also enqueues the reservation that is waiting for the job to stop, if there is one."""
+        """Release the allocation, and enqueue the reservation that was waiting for its job to stop, if any."""
         released = ledger.release(tx, self.allocation_id)
         if released is not None and released.inside is not None and (released.ends_at or tx.now + 1) <= tx.now:
             other = resources.by_uid(tx, released.inside)
@@ -64,9 +67,10 @@ class Release:
 
 @dataclass(frozen=True)
 class Preempt:
-    """End the bookings and jobs of a reservation that has agreed to yield to the reservation being reconciled.
+    """End another reservation's bookings and jobs, to free capacity for the reservation being reconciled.
 
-    `at` is a Unix time; None means now. The jobs are notified, and hold their capacity until they have stopped.
+    The other reservation must have agreed to be preempted. `at` is the Unix time of the preemption; None means now. The
+    jobs are notified, and hold their capacity until they have stopped.
     """
 
     reservation: Ref
@@ -88,9 +92,9 @@ class Preempt:
 
 @dataclass(frozen=True)
 class Absorb:
-    """Charge jobs whose reservation has ended to the reservation being reconciled, until they have stopped.
+    """Count the jobs of an ended reservation against the reservation being reconciled, until they have stopped.
 
-    This lets the reservation claim the capacity that they are still using.
+    This lets the new reservation claim the capacity that those jobs are still using.
     """
 
     allocations: tuple[str, ...]
@@ -114,7 +118,7 @@ class RequireVacant:
 
 @dataclass(frozen=True)
 class RequireUnconsumed:
-    """Reject the decision if the spare has received a job, which turns it into a regular node."""
+    """Reject the decision if a job has been placed on the spare node, which turns it into a regular node."""
 
     node: str
 
@@ -202,7 +206,7 @@ class TagSpare:
 
 @dataclass(frozen=True)
 class RequestDrain:
-    """Drain a node using this spec. If a drain is already running, it can only become stricter."""
+    """Drain a node using this spec. If a drain is already running, the request can only force or shorten it."""
 
     node: str
     spec: Document

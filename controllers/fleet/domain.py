@@ -14,7 +14,7 @@ from rmctl.store.environment import Environment
 
 TOTALS_DEBOUNCE_SECONDS = 0.5
 BUSY_EXTRA_SECONDS = 4.5
-"""Extra delay during a large apply, because a refresh gets more expensive as nodes and allocations are added."""
+"""Extra delay before totals are refreshed during a large apply, when each refresh gets more expensive."""
 
 
 class FleetDomain:
@@ -34,7 +34,7 @@ class FleetDomain:
 
 
 class FleetTrigger:
-    """Drives backlog offers for each pool, and the periodic refresh of totals."""
+    """Offers freed capacity to each pool's backlog, and periodically refreshes the pool and node totals."""
 
     def __init__(self, fleet: Fleet, environment: Environment) -> None:
         self._fleet = fleet

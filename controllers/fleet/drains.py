@@ -1,4 +1,4 @@
-"""Starts, tightens and cancels drains, allowing at most one drain per node."""
+"""Starts, updates and cancels drains, allowing at most one drain per node."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class DrainResult(NamedTuple):
 def request(tx: Tx, node: str, document: Document) -> DrainResult:
     """Drain a node. `document` is the drain's spec, and may omit the node name.
 
-    A running drain keeps its start time, takes the earlier of the two deadlines, and stays forced once forced.
-    A finished drain is replaced.
+    If a drain is already running, it keeps its start time, uses the earlier of the two deadlines, and is forced if
+    either request is forced. A finished drain is replaced.
     """
     ref = Ref("drain", node)
     existing = resources.find(tx, ref)
@@ -87,6 +87,6 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
 
 
 def sync_block(tx: Tx, drain: Drain) -> None:
-    """Block the node in the transaction that creates its drain, without waiting for the first reconcile."""
+    """Cordon the drained node, or lift the cordon if the drain was cancelled, without waiting for a reconcile."""
     change = ledger.block if drain.spec.cancel is None else ledger.unblock
     change(tx, drain.spec.node, DRAINING, str(drain.ref))

@@ -15,7 +15,10 @@ from rmctl.store.db.transaction import Tx
 
 
 class InterruptionResult(NamedTuple):
-    """The result of storing a notice. The outcome is `unchanged` if it is a duplicate or a less severe notice."""
+    """The result of storing an interruption notice.
+
+    The outcome is `unchanged` if the notice is a duplicate, or is less severe than the stored one.
+    """
 
     interruption: Interruption
     outcome: Literal["created", "changed", "unchanged"]
@@ -48,7 +51,7 @@ def record(tx: Tx, node: str, document: Document) -> InterruptionResult:
 
 
 def _is_same(existing: InterruptionSpec, notice: InterruptionSpec) -> bool:
-    """Compare notices by deadline or, if they have no deadline, by the time at which they were detected."""
+    """Return True if both notices have the same kind and deadline or, without a deadline, the same detection time."""
     if existing.kind != notice.kind or existing.deadline != notice.deadline:
         return False
     return notice.deadline is not None or (notice.noticed_at is not None and notice.noticed_at == existing.noticed_at)
@@ -59,7 +62,7 @@ def _is_weaker(notice: InterruptionSpec, existing: InterruptionSpec) -> bool:
 
 
 def sync_block(tx: Tx, interruption: Interruption) -> None:
-    """Block the node in the transaction that stores the notice, without waiting for the first reconcile."""
+    """Cordon the node while the interruption is active and lift the cordon afterwards, without a reconcile."""
     change = ledger.block if interruption.is_active else ledger.unblock
     change(tx, interruption.name, DRAINING, str(interruption.ref))
 

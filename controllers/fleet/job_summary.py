@@ -1,7 +1,7 @@
-"""The part of a job's status that its bundle or node service can see.
+"""The part of a job's status that is visible to its owner, a bundle or node service.
 
 The owner is enqueued when the summary changes, and reads its jobs through that same summary. Reading any other field
-raises AttributeError, so a forgotten field cannot silently leave the owner's status stale.
+raises AttributeError, so a field that is missing from the summary cannot silently leave the owner's status stale.
 """
 
 from __future__ import annotations

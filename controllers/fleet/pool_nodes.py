@@ -1,4 +1,4 @@
-"""An index of nodes by pool, which also tracks the nodes that count towards a mass failure."""
+"""An index of nodes by pool, which also tracks unresponsive nodes in order to detect a mass failure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from rmctl.resources.kinds.node import Node
 
 
 class PoolNodes:
-    """Avoids scanning the pool for each unresponsive node, which would take seconds during a large outage."""
+    """Indexes the nodes and the unresponsive nodes of each pool.
+
+    Without the index, each unresponsive node would scan its pool, which would take seconds during a large outage.
+    """
 
     def __init__(self, nodes: Iterable[Node] = ()) -> None:
         self.by_name: dict[str, Node] = {}
@@ -39,7 +42,7 @@ class PoolNodes:
         return tuple(nodes[name] for name in sorted(nodes))
 
     def silence_around(self, node: Node, now: float) -> Silence:
-        """Return the pool's size and its other unresponsive nodes."""
+        """Return the number of nodes in this node's pool, and the names of the other nodes that are unresponsive."""
         node_name, pool = node.name, node.spec.pool
         names = [name for name, until in self._silent[pool].items() if now < until and name != node_name]
         return Silence(len(self._pools[pool]), tuple(names))

@@ -50,7 +50,7 @@ class FleetReader(Reader):
         return sorted(migrations, key=lambda migration: (migration.created_at, migration.name))
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
-        """Return the image digests in an owner's history: the `preferred` generation first, then newest first."""
+        """Return the image digests recorded for a resource's generations: generation `preferred`, then newest first."""
         return generations.pinned_images(self._tx, uid, preferred)
 
     def allocations(
@@ -77,11 +77,14 @@ class FleetReader(Reader):
         return device_bookings.devices_of(self._tx, node)
 
     def refusals(self, node: str, since: float) -> Sequence[EffectRecord]:
-        """Return the starts that the node has rejected since a Unix time, oldest first, except for invalid specs."""
+        """Return the start commands that the node has rejected since a Unix time, oldest first.
+
+        Rejections caused by an invalid job spec are excluded.
+        """
         return effects.rejected_starts(self._tx, node, since)
 
     def early_exits(self, node: str, since: float, within: float) -> Sequence[Instance]:
-        """Return the instances that exited unprompted, soon after starting, without ever becoming ready.
+        """Return the node's instances that exited unexpectedly soon after starting, without ever becoming ready.
 
         `since` is the earliest exit time to include, and `within` is the upper bound on the run time, in seconds.
         """
@@ -102,7 +105,7 @@ class FleetReader(Reader):
         return PoolNodes(self.list_all(Node))
 
     def silence_around(self, node: Node) -> Silence:
-        """Return the other nodes in the pool that count towards a mass failure."""
+        """Return the number of nodes in this node's pool, and the names of the other nodes that are unresponsive."""
         return self._nodes().silence_around(node, self.now)
 
     def waiting_jobs(self, pool: str) -> int:
@@ -110,15 +113,21 @@ class FleetReader(Reader):
         return self._fleet.backlog(pool).job_count
 
     def is_outranked(self, job: Job) -> bool:
-        """Return True if a job ahead of this one in the backlog may fit. Previews ignore the backlog."""
+        """Return True if a job ahead of this one in the backlog may fit on a node. Always False in a preview."""
         return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid)
 
     def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
-        """Return the schedulable nodes that have not connected since startup, and whether that is all of them."""
+        """Return the pool's schedulable nodes that have not connected since the server started.
+
+        The second value is True if there are such nodes and none of the pool's schedulable nodes has connected.
+        """
         return self._fleet.unconnected_nodes(pool)
 
     def pending_reservations(self, pool: str, own: Ref) -> Sequence[Reservation]:
-        """Return the pool's pending reservations, oldest first. Paused reservations are excluded, except for `own`."""
+        """Return the pool's pending reservations, oldest first.
+
+        Paused reservations are excluded, except for the caller's reservation, `own`.
+        """
         return tuple(
             reservation
             for reservation in self._fleet.pending_reservations(pool)
@@ -126,7 +135,7 @@ class FleetReader(Reader):
         )
 
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
-        """Return the slots of jobs in the same pool or bundle that are moving or waiting to move."""
+        """Return the move slots that jobs in this job's pool or bundle are holding or waiting for."""
         return move_slots.list_related(self._tx, job.spec.pool, job.project, job.spec.bundle)
 
     def preempting(self, pool: str) -> Sequence[Reservation]:
@@ -165,5 +174,5 @@ class FleetReader(Reader):
         return self._fleet.scheduling
 
     def fleet(self) -> FleetView:
-        """Return the shared fleet view. `Facts.seen` identifies its version for replays."""
+        """Return the shared fleet view. `Facts.seen` records its version, so that a reconcile can be replayed."""
         return self._fleet.view

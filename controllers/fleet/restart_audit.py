@@ -12,12 +12,12 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
 
 LEFTOVERS = "restoreLeftovers/"
-"""Key prefix, followed by a node name. Lists jobs that have data on the node but are not in the restored database."""
+"""Metadata key prefix, followed by a node name. The value lists that node's jobs that are missing from the backup."""
 WAITING_PHASES = ("pending", "backoff", "starting")
 
 
 def audit(tx: Tx) -> tuple[Finding, ...]:
-    """Return the `start` and `remove` findings. The result is empty except between a restore and its resume."""
+    """Return the jobs that resuming a restored server may start or remove. Empty unless a resume is pending."""
     since = pauses.find_restore_time(tx)
     if since is None:
         return ()
@@ -27,7 +27,10 @@ def audit(tx: Tx) -> tuple[Finding, ...]:
 
 
 def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
-    """Store the project and name of each unknown job in a node's Hello, so that any server can list them."""
+    """Store the jobs that a node reported in its Hello message but that the restored database does not contain.
+
+    Each job is a (project, name) pair. They are stored in the database so that any server can list them.
+    """
     if jobs and pauses.find_restore_time(tx) is not None:
         meta.put(tx, LEFTOVERS + node, sorted(map(list, set(jobs))))
     else:

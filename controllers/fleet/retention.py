@@ -1,4 +1,4 @@
-"""Housekeeping chores for the fleet's kinds: finished moves, expired bundles and the effects of old cron runs."""
+"""Periodic cleanup of finished moves, expired bundles and the effects of old cron runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ def delete_expired(tx: Tx) -> list[Callable[[Tx], None]]:
 
 
 def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
-    """Prune old cron runs. A job that runs every minute adds 40,000 effects per month, which every reconcile reads."""
+    """Delete the effects of old cron runs.
+
+    A job that runs every minute adds 40,000 effects per month, and every reconcile of that job reads them all.
+    """
     keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, tx.now - CRON_RUN_RETENTION_SECONDS)
     return [
         partial(retention.drop_effects, keys=keys[start : start + DELETE_BATCH_SIZE])
@@ -55,7 +58,7 @@ def _migrations(tx: Tx, before: float) -> Iterator[Ref]:
 
 
 def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
-    """A drain is retained for as long as it keeps its node unschedulable."""
+    """Yield the expired drains and interruptions. A drain does not expire while it keeps its node unschedulable."""
     for drain in resources.list_all(tx, "drain"):
         cordoned = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
         is_running = isinstance(drain, Drain) and drain.is_active

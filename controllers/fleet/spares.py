@@ -1,4 +1,4 @@
-"""Spare nodes, which are kept warm until their first allocation permanently turns them into regular nodes."""
+"""Spare nodes, which are kept warm and idle until their first allocation permanently makes them regular nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rmctl.store.errors import InsufficientCapacity
 
 
 def consume(tx: Tx, node: str) -> None:
-    """Mark a spare as consumed by its first allocation. A no-op for other nodes."""
+    """Mark a spare node as consumed when it receives its first allocation. Does nothing for other nodes."""
     spare_node = _find(tx, node)
     if spare_node is None or not spare_node.is_spare:
         return
@@ -50,7 +50,7 @@ def spare_pool_of(_tx: Tx, node: Node) -> list[Ref]:
 
 
 def spare_changed(before: Node, after: Node) -> bool:
-    """Return True if the node is a spare whose connection, consumption, warmth or schedulability has changed."""
+    """Return True if the node is a spare and its phase, spare status, termination or schedulability has changed."""
     return after.spec.spare is not None and _state(before.status) != _state(after.status)
 
 

@@ -50,7 +50,8 @@ class ConditionKey(NamedTuple):
 class StatusEntry(NamedTuple):
     """The indexed fields of one resource. `name` is the display name.
 
-    `since` is the last transition time of `ready`, or 0 if the resource has not been reconciled since its spec changed.
+    `since` is the time at which the Ready condition last changed, or 0 if the resource has not been reconciled since
+    its spec changed.
     """
 
     uid: str
@@ -64,7 +65,7 @@ class StatusEntry(NamedTuple):
     message: str
     since: float
     cause: str
-    """The message without its leading state description, if the status stores the cause separately."""
+    """The reason part of `message`, without the leading state description if the status stores the two separately."""
     stalled: bool
     down: bool
     node: str
@@ -117,7 +118,7 @@ class StatusSnapshot:
     by_kind: Mapping[str, tuple[StatusEntry, ...]] = field(default_factory=dict)
     """Each tuple is sorted by name, project and uid."""
     unsettled: Mapping[str, StatusEntry] = field(default_factory=dict)
-    """Keyed by uid. Most queries only need to scan these entries."""
+    """The entries that are not ready, are changing or have a problem, by uid. Most queries only need to scan these."""
     condition_counts: Counter[ConditionKey] = field(default_factory=Counter)
     project_counts: Counter[str] = field(default_factory=lambda: Counter(default=1))
     corrupt: Mapping[str, Ref] = field(default_factory=dict)
@@ -137,7 +138,7 @@ class StatusSnapshot:
 
     @property
     def projects(self) -> tuple[str, ...]:
-        """`default`, plus every project that has resources."""
+        """The sorted names of all projects that have resources. The `default` project is always included."""
         return tuple(sorted(filter(None, self.project_counts)))
 
     def problems(self, now: float) -> tuple[StatusEntry, ...]:
@@ -183,8 +184,8 @@ class StatusIndex:
     def read(self, tx: Tx) -> StatusSnapshot:
         """Return a snapshot at least as recent as `tx`. In a write transaction, it matches `tx` exactly.
 
-        A write may still roll back, in which case its revision numbers are reused. Its snapshot is therefore only
-        staged, as a notification on that transaction, until `on_commit` receives it.
+        A write transaction may still roll back, in which case its revision numbers are reused. A snapshot built in one
+        is therefore not shared yet. It is attached to the transaction as a notification, and `on_commit` publishes it.
         """
         if tx.writable:
             snapshot = self._staged = _caught_up(self._committed, tx)
@@ -195,7 +196,7 @@ class StatusIndex:
             return snapshot
 
     def on_commit(self, notifications: Sequence[object]) -> None:
-        """Publish the staged snapshot, so that later writes need not catch up from the last read-only snapshot."""
+        """Publish the snapshot built in the committed transaction, so that the next write can start from it."""
         staged, self._staged = self._staged, None
         if staged is not None and any(notification is staged for notification in notifications):
             self._committed = staged
@@ -212,7 +213,10 @@ def _caught_up(old: StatusSnapshot, tx: Tx) -> StatusSnapshot:
 
 
 def _updated(old: StatusSnapshot, revision: int, stale: set[str], rows: Iterable[Any]) -> StatusSnapshot:
-    """Return a copy with the `stale` entries replaced by `rows`. Only rows with a new version are parsed."""
+    """Return a copy of the snapshot in which the entries whose uids are in `stale` are replaced by `rows`.
+
+    Rows whose resource version has not changed are not parsed again.
+    """
     added, corrupt = [], {uid: ref for uid, ref in old.corrupt.items() if uid not in stale}
     for row in rows:
         if row.uid in old.by_uid and old.by_uid[row.uid].resource_version == row.resource_version:
@@ -302,7 +306,7 @@ def _cause(reason: str, message: str, conditions: Mapping[str, Any], blocker: An
 
 @lru_cache(1024)
 def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tuple[ConditionKey, ...]:
-    """Cached so that resources in the same state share one tuple."""
+    """Return the metric label values for these conditions. Cached so that resources in the same state share a tuple."""
     return tuple(ConditionKey(kind, *state) for state in states)
 
 

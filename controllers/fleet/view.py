@@ -106,12 +106,15 @@ class Fleet:
 
     @contextmanager
     def planning(self) -> Iterator[None]:
-        """Freeze the view by blocking write transactions for the duration of the block."""
+        """Block write transactions while the context is active, so that the view cannot change."""
         with self._store.publishing:
             yield
 
     def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
-        """Return the schedulable nodes that have not connected since startup, and whether that is all of them."""
+        """Return the pool's schedulable nodes that have not connected since the server started.
+
+        The second value is True if there are such nodes and none of the pool's schedulable nodes has connected.
+        """
         if pool not in self._unconnected_cache:
             self._unconnected_cache[pool] = self._find_unconnected(pool)
         return self._unconnected_cache[pool]
@@ -380,9 +383,9 @@ def claim_of(allocation: Allocation) -> Claim:
 
 
 def _became_more_restricted(before: NodeView, after: NodeView) -> bool:
-    """Return True if only the NoSchedule reasons changed, and the node accepts no job that it rejected before.
+    """Return True if only the node's NoSchedule reasons changed, and it accepts no job that it rejected before.
 
-    Removing a dedication always counts as opening the node, because it may allow a whole-node lease.
+    Returns False whenever the node stops being dedicated to a tenant, because it may then be leased as a whole.
     """
     if replace(before, no_schedule=after.no_schedule) != after:
         return False

@@ -46,8 +46,9 @@ class Lines:
 class Position:
     """A value's location in the source, with the locations of its fields.
 
-    For an object field, the offset is that of its key; for a list item, that of the item. A position stores its parent
-    rather than its path, because the paths under a long key could take far more memory than the source itself.
+    The offset of an object field points to its key, and the offset of a list item points to the item. A position stores
+    its parent rather than its path, because the paths under a long key could take far more memory than the source
+    itself.
     """
 
     __slots__ = ("fields", "offset", "parent", "part")

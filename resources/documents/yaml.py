@@ -110,7 +110,7 @@ def _parse(text: str) -> list[Parsed]:
 
 
 def _find_no_break_space(text: str, offset: int) -> int | None:
-    """Find a no-break space that may have caused an error, on the error's line or the one before it."""
+    """Return the offset of a no-break space on the line of a parse error or on the previous line, or None."""
     start = text.rfind("\n", 0, max(text.rfind("\n", 0, offset), 0)) + 1
     end = text.find("\n", offset)
     index = text.find(NO_BREAK_SPACE, start, len(text) if end < 0 else end)

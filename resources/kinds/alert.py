@@ -29,7 +29,8 @@ DEFAULT_DELAYS: dict[str, float] = {
 """How long each condition or reason must persist before it is reported, in seconds.
 
 A lost node has the same delay as the bundles it takes down, so that one notification covers both. A crash loop clears
-each time the job comes back up, so its delay must be shorter than the longest restart backoff."""
+each time the job comes back up, so its delay must be shorter than the longest restart backoff.
+"""
 RESOLVE_AFTER_SECONDS = 600
 """A job that stays up this long is no longer considered to be in a crash loop."""
 MAX_MAIL_CHARACTERS = 998

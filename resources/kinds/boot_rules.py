@@ -67,7 +67,7 @@ def _placeholder_problem(text: str) -> str | None:
 
 
 def _tier_bytes(tier: Tier, machine: Machine) -> int:
-    """Return the tier's contribution to the user data size, assuming the longest capability list of any type."""
+    """Return how many bytes the tier's settings add to the user data, for the type with the most capabilities."""
     texts = (machine.setup or "", machine.install.url if machine.install else "")
     labels = sum(len(f" --label {key}={value}") for key, value in machine.labels.items())
     capabilities = (

@@ -106,7 +106,7 @@ class JobSpec(Work, Spec):
 
     @property
     def entry(self) -> str:
-        """The name of the job's entry: `web` for `web-2`, if that is member 2."""
+        """The name of the bundle entry that the job was created from, such as `web` for its second job, `web-2`."""
         return self.job_name.removesuffix(f"-{self.member}") if self.member > 1 else self.job_name
 
     @property
@@ -293,7 +293,7 @@ class Clock(Frozen):
 
     @property
     def problem(self) -> Run | None:
-        """The most recent run if it did not succeed, ignoring runs that were stopped."""
+        """The most recent run that was not stopped, if it failed or was missed. Otherwise None."""
         last = next((run for run in self.runs if run.outcome != "stopped"), None)
         return None if last is None or last.outcome == "succeeded" else last
 

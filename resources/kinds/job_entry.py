@@ -81,7 +81,10 @@ def host_port(port: str) -> str:
 
 
 def port_of_member(port: str, member: int) -> str:
-    """Resolve a `+` port for one member: `8101+/tcp` gives `8103/tcp` for member 3. Raises ValueError above 65535."""
+    """Return the port for the Nth job of an entry with `count`: `8101+/tcp` gives `8103/tcp` for the third job.
+
+    A port without `+` is returned unchanged. Raises ValueError if the result exceeds 65535.
+    """
     match = PORT.fullmatch(port)
     if match is None or not match[2]:
         return port
@@ -92,7 +95,7 @@ def port_of_member(port: str, member: int) -> str:
 
 
 def member_name(entry: str, member: int) -> str:
-    """Return a member's job name: `web` for the first member of `web`, and `web-2` for the second."""
+    """Return the name of the Nth job of an entry with `count`: `web` for the first, and `web-2` for the second."""
     return entry if member == 1 else f"{entry}-{member}"
 
 
@@ -175,7 +178,11 @@ Vcpu = Annotated[Number, Field(gt=0, le=100_000), AfterValidator(_thousandths)]
 GpuPart = Annotated[Number, Field(gt=0, le=1), AfterValidator(_thousandths)]
 """A fraction of one GPU."""
 Parameter = PlainText | Bool | StrictInt | Number
-"""Not `Int`, so that 2.0 stays a float: parameters reach jobs as strings, and are part of the run fingerprint."""
+"""The value of a job parameter.
+
+It uses `StrictInt` rather than `Int` so that 2.0 stays a float, because parameters are passed to jobs as strings and
+are part of the run fingerprint.
+"""
 WorkingDir = Annotated[Text, AfterValidator(_within_job_directory)]
 OnFailure = Literal["preferSpare", "avoidSpare", "drop"]
 NOT_SUPPORTED = Field(json_schema_extra={"deprecated": True})

@@ -104,7 +104,10 @@ class JobFile(Frozen):
 
 
 def filled_texts(path: str, text: str, each: str | None) -> Iterator[tuple[str, str]]:
-    """Yield (field, text) for a file that uses substitution. `each` counts as a reference to all of an entry's jobs."""
+    """Yield (field, text) for each string in a file that may contain `${…}` references.
+
+    A file with `each` also yields an implicit reference to all jobs of the entry that `each` names.
+    """
     if each is None:
         yield f"files.{path}", text
     else:

@@ -14,7 +14,7 @@ from rmctl.resources.substitution import reference_names
 PREFIX = "job."
 FIELDS = ("address", "port", "all")
 READY = "ready"
-"""The field of the implicit reference made by a file with `each` and `ready`. It cannot be written explicitly."""
+"""The `field` of the implicit reference in a file with `each` and `ready`. Users cannot write this reference."""
 LISTS = ("all", READY)
 BEGIN = f"${{{PREFIX}"
 FORMS = ", ".join(f"${{{PREFIX}NAME.{field}}}" for field in FIELDS)
@@ -78,7 +78,7 @@ def job_references(texts: Iterable[str]) -> Iterator[JobReference]:
 
 
 def reference_of(key: str) -> JobReference:
-    """Return the reference for a key. Its field is `all`, `ready` or `address`."""
+    """Parse a `JobReference.key` back into a reference, whose field is `all`, `ready` or `address`."""
     path, _, field = key.partition(".")
     bundle, _, job = path.rpartition("/")
     return JobReference(bundle, job, field or "address")

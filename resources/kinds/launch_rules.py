@@ -51,7 +51,7 @@ def launch_warnings(spec: PoolSpec) -> Iterator[str]:
 
 
 def size_key(tier: Tier, shape: InstanceShape) -> Hashable:
-    """Return the identity of a `candidateInstanceTypes` entry: its name, plus its size for a flexible shape."""
+    """Return the key used to detect duplicate instance types: the name, plus the size for a flexible OCI shape."""
     if tier.kind == "oci" and is_flexible(shape.instance_type):
         return shape.instance_type, int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib
     return shape.instance_type

@@ -23,7 +23,7 @@ class FlexibleSize(NamedTuple):
 
 
 def is_flexible(instance_type: str, reported: bool | None = None) -> bool:
-    """Return True if the shape is flexible, according to the provider (`reported`) or, failing that, its name."""
+    """Return True if the shape is flexible. The name decides only if the provider has not reported it (`reported`)."""
     return instance_type.endswith(FLEXIBLE_SUFFIXES) if reported is None else reported
 
 

@@ -22,7 +22,7 @@ FENCE_MARGIN_SECONDS = 20.0
 """A job with `onDisconnect: stop` is stopped this long before its node is declared lost."""
 MIN_FENCE_SECONDS = 1.0
 HEARTBEATS_PER_TIMEOUT = 3
-"""The number of heartbeats that must fit within the shortest heartbeat timeout."""
+"""The minimum number of heartbeats that an agent sends within the shortest heartbeat timeout."""
 Percentage = Annotated[Number, Field(gt=0, le=1)]
 NO_MACHINE = "machine.image is not set"
 """The reason reported when a tier cannot launch instances because `lacks_machine` is True."""
@@ -193,7 +193,7 @@ class Tier(Frozen):
 
     @property
     def launch_locations(self) -> tuple[str, ...]:
-        """The launch locations: the subnets, or else the zones. "" lets the provider choose."""
+        """The subnets to launch in or, if there are none, the zones. An empty string lets the provider choose."""
         return self.launch_subnets or self.zones or ("",)
 
     @property
@@ -261,7 +261,10 @@ class Disconnect(Frozen):
 
     @property
     def fence_seconds(self) -> float:
-        """The delay before jobs are fenced. It is at least `silent_seconds`, so healthy nodes never fence."""
+        """How long a disconnected agent waits before it stops jobs with `onDisconnect: stop`.
+
+        If `lost_seconds` is too short to allow the usual safety margin, the agent waits for `silent_seconds`.
+        """
         return self.lost_seconds - FENCE_MARGIN_SECONDS if self.fences else self.silent_seconds
 
     @property

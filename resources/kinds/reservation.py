@@ -155,7 +155,10 @@ class Reservation(Resource[ReservationSpec, ReservationStatus]):
 
     @property
     def active_since(self) -> float | None:
-        """When the reservation became active, or None if it has not started or has ended. Rebooking preserves it."""
+        """When the reservation became active, or None if it has not started or has ended.
+
+        The time is preserved while an active reservation is pending again because it has to be rebooked.
+        """
         return self.status.start if self.status.phase in ("active", "pending") else None
 
     @property

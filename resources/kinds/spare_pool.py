@@ -51,7 +51,7 @@ class SparePoolSpec(Spec):
 
 
 def broken_tag_rules(document: Mapping[str, Any]) -> Iterable[BrokenRule]:
-    """Validate the TAG fields, which follow the same rules in a spare pool and in a node's `spare`."""
+    """Validate `warmFor`, `reservedFor` and `exclusive`, in either a spare pool's spec or a node's `spec.spare`."""
     if document.get("exclusive") is True and not document.get("reservedFor"):
         message = "requires reservedFor: without a template, no job could use the spares"
         yield BrokenRule("exclusive", message, "exclusiveWithoutReservedFor")

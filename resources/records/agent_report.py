@@ -57,7 +57,7 @@ class Inventory:
 
 
 DatabaseMismatch = Literal["StaleDatabase", "ForeignDatabase"]
-"""The agent has seen a later restore of this server's database, or belongs to a different database."""
+"""Why an agent is rejected: it has seen a later restore of this database, or belongs to a different database."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class NodeFacts:
     epoch: int = 0
     """The database epoch at the last accepted Hello. After a restore, it is stale until the node reconnects."""
     mismatch: DatabaseMismatch | None = None
-    """Why the node's agent has been rejected since that Hello."""
+    """Why the node's agent has been rejected since its last accepted Hello message, if it has been."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class Instance:
     job: str = ""
     """The job's wire name."""
     handover: str | None = None
-    """The payload for the old instance. Set once this instance is ready to take over from it."""
+    """The handover payload to pass to the old instance. Set once this instance is ready to take over."""
     image_digest: str | None = None
     """The image's registry digest, such as `sha256:…`, if it has one. Set once the instance is ready."""
     cause: ExitCause | None = None

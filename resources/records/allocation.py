@@ -40,13 +40,13 @@ class Allocation:
     """When the allocation expires. None means that it lasts until released, as for any job outside a reservation."""
     tenant: str | None = None
     lease: bool = False
-    """True for a whole-node lease, which tolerates restrictions that would exclude other work."""
+    """True if a reservation holds the whole node. Such a lease ignores most of the node's NoSchedule reasons."""
     holder: str | None = None
     """For a reservation, the jobs that may use it, as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB."""
     inside: str | None = None
     """For a job, the uid of the reservation that supplies its capacity."""
     service: bool = False
-    """True for a node service. It lasts as long as the node, and never blocks the node's use or termination."""
+    """True for a node service's allocation, which never prevents the node from being leased or terminated."""
 
     @property
     def reservation(self) -> str | None:
@@ -59,7 +59,10 @@ class Allocation:
         return self.reservation is not None or self.ends_at is not None
 
     def hold(self, amount: int, now: float | None = None) -> Hold:
-        """Return a Hold for this amount. If `now` is given, a job that has overrun its window still counts."""
+        """Return a Hold of `amount` over this allocation's time window.
+
+        If `now` is given, a job that is still running after the end of its window holds the amount indefinitely.
+        """
         if not self.timed:
             return Hold(amount)
         inside = self.inside is not None

@@ -73,7 +73,8 @@ class EffectRecord:
     completed_at: float | None = None
     available_at: float = 0.0
     cancelled: bool = False
-    """Whether the effect was cancelled. It is then never applied again, and is observed only if it was attempted."""
+    """Whether the effect was cancelled. It is not attempted again, but an earlier attempt's outcome is still checked.
+    """
 
     @property
     def final(self) -> bool:

@@ -29,4 +29,4 @@ LIFECYCLE_EVENTS = (
     "EffectPending",
     "EffectApplied",
 )
-"""Event types that the store records for every resource. They only repeat what the resource and its effects show."""
+"""Event types that the store records for every resource. They add nothing to the resource's status and effects."""

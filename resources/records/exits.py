@@ -24,7 +24,7 @@ ExitCause = Literal[
     "stopped",
 ]
 CAUSES: dict[str, ExitCause] = {cause: cause for cause in get_args(ExitCause)}
-"""Lookup table for parsing a cause that a different version may have written."""
+"""Maps each known cause to itself, to validate a cause that a different rmctl version may have written."""
 FAILURE_CAUSES: tuple[ExitCause, ...] = ("exited", "probeFailed", "outOfMemory", "shimLost")
 """The exit causes that count as the job's own failure."""
 ENGINE_RESTARTED = "container engine restarted"

@@ -9,9 +9,10 @@ from rmctl.resources.names import Ref
 
 @dataclass(frozen=True)
 class MoveSlot:
-    """A job that is moving (`taken`), or has been queued to move since `since`.
+    """A job's place in its pool's queue of moves.
 
-    An `exempt` job neither waits for the pool's other moves nor counts against their limit.
+    `taken` is True once the job is moving, and `since` is the Unix time at which it joined the queue. An `exempt` job
+    neither waits for the pool's other moves nor counts against the `maxMoving` limit.
     """
 
     uid: str

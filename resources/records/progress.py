@@ -10,7 +10,7 @@ FINISHED: Mapping[str, frozenset[str]] = {
     "drain": frozenset({"Done", "Cancelled"}),
     "interruption": frozenset({"NodeGone", "Lapsed", "Withdrawn"}),
 }
-"""The Ready reasons that mean finished, by kind.
+"""The Ready reasons that indicate that a resource has finished, by kind.
 
 A partial drain is not finished, because its node stays cordoned until an operator intervenes. Neither is an
 interruption whose jobs have moved, because the instance still exists.
@@ -23,7 +23,7 @@ IN_PROGRESS: Mapping[str, frozenset[str]] = {
     "drain": frozenset({"Migrating", "Terminating"}),
     "interruption": frozenset({"Draining"}),
 }
-"""The Ready reasons that mean in progress, by kind. This includes a reservation that has not started yet."""
+"""The Ready reasons that indicate work in progress, by kind. This includes a reservation that has not started yet."""
 NONE: frozenset[str] = frozenset()
 
 

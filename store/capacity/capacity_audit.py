@@ -45,7 +45,10 @@ class Finding:
 
 
 def audit(tx: Tx, strays: Iterable[Instance] = ()) -> tuple[Finding, ...]:
-    """Return all findings, ordered by kind and node. `strays` are reported instances that are not in the store."""
+    """Return all findings, ordered by kind and node.
+
+    `strays` are instances that agents have reported but that are not in the store.
+    """
     findings = [
         *_check_totals(tx),
         *_check_overcommitment(tx),

@@ -85,7 +85,7 @@ _blocking_reason = prepared(
     )
     .limit(1)
 )
-"""Selects a reason that blocks the node for this allocation. Mirrors the placer's `schedulable` filter."""
+"""Selects a reason why the node cannot accept an allocation, by the same rules as the placer's `schedulable` filter."""
 _leased = prepared(
     select(allocations.c.id)
     .where(allocations.c.uid == bindparam("u"), allocations.c.node == bindparam("n"), allocations.c.lease == 1)
@@ -119,7 +119,7 @@ _job_allocations = prepared(
 
 
 class JobAllocation(NamedTuple):
-    """An instance that holds an allocation. The last three fields are None if its job has been deleted."""
+    """A job instance that holds an allocation. `project`, `job` and `current` are None if the job has been deleted."""
 
     uid: str
     instance: str
@@ -190,7 +190,10 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
 
 
 def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -> None:
-    """Subtract from the free amount. The statement rechecks it, even if the cached amount is sufficient."""
+    """Subtract `amount` from a node's free capacity. Raises InsufficientCapacity unless at least `required` is free.
+
+    The SQL statement repeats the check, even if the cached amount is sufficient.
+    """
     FREE.list(tx, node)  # fill the cache, so that the write can be deferred
     if not FREE.update(
         tx,

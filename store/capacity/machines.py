@@ -21,7 +21,7 @@ from rmctl.store.errors import InsufficientCapacity
 PRICE_TOLERANCE = 1e-6
 """Tolerance for floating-point error in sums of prices."""
 MACHINE_FINALIZER = "rmctl/machine"
-"""Stays on a node for as long as its instance may exist."""
+"""The finalizer that prevents a node's deletion for as long as its cloud instance may exist."""
 _insert = prepared(insert(machines))
 _in_tier = prepared(
     select(func.count())

@@ -54,7 +54,10 @@ def vacate(tx: Tx, uid: str, at: float) -> tuple[Allocation, ...]:
 
 
 def absorb(tx: Tx, uid: str, allocation_ids: Iterable[str]) -> None:
-    """Move expired job allocations into another reservation. Unexpired and unknown allocations are ignored."""
+    """Assign job allocations whose end time has passed to the reservation with this uid.
+
+    Allocations that have not ended or do not exist are ignored.
+    """
     for allocation_id in allocation_ids:
         allocation = ledger.find(tx, allocation_id)
         if allocation is not None and not _lasts_beyond(allocation, tx.now):

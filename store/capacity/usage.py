@@ -19,7 +19,7 @@ DAY_SECONDS = 86_400
 USAGE_DAYS = 31
 COST_DAYS = 92
 CHARGED = "charged"
-"""The `meta` entry for the time up to which costs have been added to `daily_costs`."""
+"""The key in the `meta` table for the Unix time up to which costs have been added to `daily_costs`."""
 IDLE = ""
 """The placeholder project that is charged for instances with no allocations."""
 
@@ -72,9 +72,10 @@ def _record_pools(tx: Tx) -> None:
 
 
 def _charge_machines(tx: Tx) -> None:
-    """Charge each instance from its launch or the last charge, including any time when no server was running.
+    """Add each cloud instance's cost since its launch or since the last call, whichever is later, to `daily_costs`.
 
-    If the clock is set back, nothing is charged until it catches up, so no period is counted twice.
+    This includes any time when no server was running. If the clock is set back, nothing is charged until it catches up,
+    so no period is counted twice.
     """
     since = max(meta.find(tx, CHARGED) or 0.0, tx.now - COST_DAYS * DAY_SECONDS)
     charges: defaultdict[tuple[int, Account], float] = defaultdict(float)

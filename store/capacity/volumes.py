@@ -21,6 +21,10 @@ _mentioning = prepared(
 
 
 def list_jobs_on(tx: Tx, node: str) -> tuple[Job, ...]:
-    """Scan all jobs, parsing only those whose status mentions the node. Raises Corrupt instead of skipping a job."""
+    """Return the jobs whose named volumes are on the node.
+
+    This scans all jobs, but parses only those whose status mentions the node. Raises Corrupt rather than skipping a job
+    that cannot be read.
+    """
     jobs = map(resource_rows.resource_of, tx.execute(_mentioning, {"pattern": f'%"{node}"%'}))
     return tuple(job for job in jobs if isinstance(job, Job) and job.volume_node == node)

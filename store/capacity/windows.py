@@ -1,4 +1,4 @@
-"""Time-windowed allocations, held by reservations and by the jobs inside them."""
+"""Capacity checks for allocations with a start and end time: reservations and the jobs that run inside them."""
 
 from __future__ import annotations
 
@@ -50,9 +50,10 @@ _scalars = prepared(select(node_scalars).where(node_scalars.c.node == bindparam(
 
 
 def required(tx: Tx, allocation: Allocation) -> dict[str, int]:
-    """Return the amount of each resource that must be unallocated for the allocation to fit.
+    """Return how much of each resource the ledger must show as unallocated for the allocation to fit.
 
-    This is the requested amount, minus other allocations that do not overlap it or that share its reservation.
+    The ledger's totals count every allocation, regardless of time. The result is therefore the requested amount,
+    reduced by the allocations that do not overlap it in time or that belong to the same reservation.
     """
     start, end, starts_now = window(allocation, tx.now)
     rows = tx.execute(_timed, {"n": allocation.node}).all()
@@ -69,7 +70,10 @@ def required(tx: Tx, allocation: Allocation) -> dict[str, int]:
 
 
 def peak_units(tx: Tx, allocation: Allocation) -> Mapping[str, int]:
-    """Return the peak number of units that would be booked on each of the allocation's devices during its window."""
+    """Return the peak load on each of the allocation's devices during its time window, if it were booked.
+
+    The load is in thousandths of a device, and includes the existing bookings.
+    """
     start, end, starts_now = window(allocation, tx.now)
     holds: dict[str, list[Hold]] = {
         booking.device: [allocation.hold(booking.units)._replace(start=start)] for booking in allocation.devices
@@ -81,7 +85,10 @@ def peak_units(tx: Tx, allocation: Allocation) -> Mapping[str, int]:
 
 
 def reserved_total(tx: Tx, node: str) -> dict[str, tuple[int, int]]:
-    """Return (allocatable, peak) for each of a node's resources. The peak is the most allocated now or later."""
+    """Return (allocatable, peak) for each of a node's resources.
+
+    The peak is the highest total amount that is allocated at any time from now on.
+    """
     rows = tx.execute(_timed, {"n": node}).all()
     totals = {}
     for scalar in tx.execute(_scalars, {"n": node}):
@@ -96,8 +103,8 @@ def reserved_total(tx: Tx, node: str) -> dict[str, tuple[int, int]]:
 def extend(tx: Tx, reservation: Allocation) -> tuple[Allocation, ...]:
     """Extend the allocations of the jobs inside a reservation to its new end time, and return the updated allocations.
 
-    Jobs whose window has ended are already stopping, and are skipped. Nothing is extended unless the reservation
-    covers its jobs and the node has enough capacity for the whole period.
+    Jobs whose end time has passed are already stopping, and are skipped. Nothing is extended unless the reservation is
+    large enough for its jobs and the node has enough capacity for the whole period.
     """
     params = {"u": reservation.uid, "n": reservation.node}
     candidates = () if reservation.owner.kind == "job" else map(allocation_of, tx.execute(_jobs_inside, params).all())
@@ -111,7 +118,7 @@ def extend(tx: Tx, reservation: Allocation) -> tuple[Allocation, ...]:
 
 
 def _covers(reservation: Allocation, jobs: Iterable[Allocation]) -> bool:
-    """Return True if the reservation can hold all of its jobs, in every resource and device that it reserves."""
+    """Return True if the reservation is large enough for all its jobs, in each resource and device that it holds."""
     needed: dict[str, int] = {}
     for job in jobs:
         for column in AMOUNTS.values():
@@ -125,7 +132,10 @@ def _covers(reservation: Allocation, jobs: Iterable[Allocation]) -> bool:
 
 
 def _fits_until_end(tx: Tx, reservation: Allocation) -> bool:
-    """Return True if the node's allocations still fit when the jobs inside this reservation run until it ends."""
+    """Return True if the reservation's jobs can be extended to its end time without overcommitting the node.
+
+    This checks the peak use of CPU, cores, memory and each device from now on, including all other allocations.
+    """
     params = {"n": reservation.node}
 
     def hold(row: Any, amount: int) -> Hold:
@@ -154,7 +164,10 @@ def window(allocation: Allocation, now: float) -> tuple[float, float | None, boo
 
 
 def _hold(row: Any, amount: int, now: float | None) -> Hold:
-    """Convert a row to a Hold. If `now` is given, a job that has outlived its window still counts."""
+    """Convert an allocation or booking row to a Hold of `amount`.
+
+    If `now` is given, a job that is still running after the end of its window holds the amount indefinitely.
+    """
     inside = row.inside is not None
     reservation = row.inside if inside else row.uid if row.kind == "reservation" else None
     end = effective_end(row.ends_at, now) if inside else row.ends_at

@@ -15,9 +15,10 @@ from rmctl.resources.records.event import Event
 
 
 def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
-    """Restart an instance that was started with outdated addresses, on the same node and without counting a restart.
+    """Restart the instance if a peer address that it was started with has changed.
 
-    If there is no instance, the next one receives the new addresses.
+    The job stays on its node, and the restart does not count against its restart limit. If there is no instance, the
+    next one receives the new addresses.
     """
     spec, status = builder.job.spec, builder.status
     current = format_peers(spec.peers)
@@ -73,7 +74,10 @@ def describe_missing(builder: DecisionBuilder) -> str:
 
 
 def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
-    """Keep the allocation while waiting, because other jobs may be waiting for this job's address."""
+    """Report that the job is waiting for a peer's address.
+
+    The job keeps its allocation in the meantime, because other jobs may be waiting for its address in turn.
+    """
     address = builder.view.node(node).address or None
     ready = condition("Ready", False, "Starting", f"is assigned to {node} and {describe_missing(builder)}")
     return builder.with_status(phase="starting", address=address).report(ready, placed_on=node, cite=cite)

@@ -1,10 +1,11 @@
 """Moves co-located jobs off a node together, either in a migration or because the node lacks one job's program.
 
-The job whose program is missing moves first, and the others are interrupted only once it is running on the new node.
+If a program is missing, the job that needs it moves first. The others are interrupted only once that job is running on
+the new node.
 
-In a move, each job prepares independently. The first disruptive step (stopping the old instance, or pausing its output)
-waits until all jobs are ready, after which every job must follow. Because a handover can fail, the other jobs stop
-their old instances only after it completes.
+In a migration, each job prepares its new instance independently. No job takes a disruptive step (stopping the old
+instance, or pausing its output) until all jobs are ready, and once one has done so, the others must move too. Because a
+handover can fail, the other jobs stop their old instances only after it completes.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from rmctl.resources.values import changed
 
 @dataclass(frozen=True)
 class Departure:
-    """The nodes that the group must leave, each with the reason, and the other jobs' allocations on those nodes."""
+    """The nodes that a group of co-located jobs must leave.
+
+    `nodes` maps each node to the reason for leaving it. `claims` holds the other jobs' allocation IDs on those nodes.
+    """
 
     nodes: Mapping[str, str] = field(default_factory=dict)
     claims: tuple[str, ...] = ()
@@ -41,7 +45,10 @@ def colocated_jobs(builder: DecisionBuilder) -> list[Sibling]:
 
 
 def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
-    """Plan to leave only if another node fits the whole group and is not known to lack any of its programs."""
+    """Return the nodes that this job and its co-located jobs must leave because a job cannot start there.
+
+    The result is empty unless another node fits the whole group and is not known to lack any of the jobs' programs.
+    """
     view, others = builder.view, colocated_jobs(builder)
     reasons = {
         node: f"cannot run the command of {job_display_name(mate.ref.name)}" for mate in others for node in mate.lacking
@@ -62,7 +69,10 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
-    """Follow a co-located job that moved because this node lacks its program. This does not count as a restart."""
+    """Restart this job on the node that a co-located job moved to because its program is missing on this one.
+
+    The restart does not count against the restart limit.
+    """
     state = builder.wanted_state
     if builder.status.move is not None or not isinstance(state, Running):
         return builder
@@ -83,7 +93,7 @@ def jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
 
 
 def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
-    """Return a message if a co-located job that is not moving keeps this job on the node, or an empty string."""
+    """Return why the job cannot leave the node if a co-located job is staying there, or an empty string."""
     staying = [peer for peer in colocated_jobs(builder) if peer.node == node and not peer.is_moving]
     if not staying:
         return ""
@@ -92,7 +102,7 @@ def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
 
 
 def have_left(builder: DecisionBuilder, move: Move) -> bool:
-    """Return True if a co-located job has already begun to leave, so that this job must follow."""
+    """Return True if a co-located job has already begun to leave the source node, so that this job must move too."""
     return move.ready and any(
         peer.node not in (None, move.source_node) or (peer.move is not None and peer.move.phase == "cutover")
         for peer in colocated_jobs(builder)
@@ -110,7 +120,7 @@ def may_enter(builder: DecisionBuilder, move: Move, phase: MovePhase) -> bool:
 
 
 def enqueue_after_step(builder: DecisionBuilder) -> DecisionBuilder:
-    """Enqueue the co-located jobs after each step, since they wait for this job to become ready, leave or abort."""
+    """Enqueue the co-located jobs when this job's move progresses, since their moves may be waiting for it."""
     before, move = builder.job.status.move, builder.status.move
     if before is None or move is None or (before.phase, before.ready) == (move.phase, move.ready):
         return builder

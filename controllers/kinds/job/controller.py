@@ -85,7 +85,7 @@ def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
-    """Track the desired instance, recover from its exit, or find it a node. This step sets the conditions."""
+    """Track the desired instance, recover from its exit, or schedule the job. This step also sets the conditions."""
     if builder.job.deleting:
         return stopping.delete(builder)
     if moves.is_between_instances(builder):
@@ -114,8 +114,11 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     leaving.leave_drained_node,
     colocation.follow,
 )
-"""Steps that may replace or reload the desired instance. Each checks `permits` first. Updates run first, because the
-instance that an update starts also picks up any address or file changes."""
+"""Steps that may replace or reload the desired instance.
+
+Each step first checks whether the job may be disrupted. Updates run first, because the instance that an update starts
+also picks up any address or file changes.
+"""
 CONVERGE: tuple[Step, ...] = (
     leaving.leave_ended_reservation,
     cron.close_failed_run,
@@ -135,14 +138,14 @@ CONVERGE: tuple[Step, ...] = (
 
 
 def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
-    """Release the allocations of instances that a move has left behind."""
+    """Release the allocations of ended instances that are no longer needed after a move."""
     keep = builder.protected_instances
     ended = _with_ended_claims(builder).ended_claims
     return builder.adding(claims=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
 
 
 def _with_ended_claims(builder: DecisionBuilder) -> DecisionBuilder:
-    """Collect the allocations whose instances have ended or never started, except for a move's target."""
+    """Set `ended_claims` to the allocations whose instances have ended or never started, except a move's target."""
     claims = (claim for claim in builder.view.allocations if claim.instance != builder.move_target)
     ended = tuple(claim for claim in claims if isinstance(builder.states[claim.instance], (*ENDED, NotStarted)))
     return changed(builder, ended_claims=ended)

@@ -1,7 +1,8 @@
 """Cron scheduling: starts runs when they are due, records their outcomes, and reports their status.
 
-While a run is open, a cron job is placed, started and restarted like any other. `follow_schedule` opens runs,
-`after_end` closes them when an instance has ended, and `report` completes the status.
+A run is open from the time it is due until its outcome is recorded. While a run is open, a cron job is placed, started
+and restarted like any other job. `follow_schedule` opens runs, `after_end` closes them when an instance has ended, and
+`report` fills in the status.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from rmctl.resources.values import changed
 
 RUN_HISTORY_LIMIT = 10
 MAX_CLOCK_SKEW_SECONDS = 86_400.0
-"""If the last handled time is this far in the future, the system clock was wrong, and the schedule is reset."""
+"""If the last processed run time is this far in the future, the system clock was wrong, and the schedule is reset."""
 PREVIOUS_RUN_ACTIVE = "the previous run is still in progress"
 SERVER_UNAVAILABLE = "the server was down or paused"
 BY_USER = "by a user"
@@ -39,10 +40,10 @@ EVENTS = {"succeeded": "RunSucceeded", "failed": "RunFailed", "missed": "RunSkip
 
 
 def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) -> float | None:
-    """Return the scheduled time of the run that is due, which is the most recent scheduled time after `since`.
+    """Return the scheduled time of the run that is due, or None if no run is due.
 
-    If there is none, the next run becomes due early, so that an instance can be launched in time. `lead` is the lead
-    time in seconds.
+    This is normally the most recent scheduled time after `since`. If there is none, the next run is due up to `lead`
+    seconds before its scheduled time, so that a cloud instance can be launched for it in advance.
     """
     latest = latest_time(schedule.cron, schedule.time_zone, since, now)
     if latest is not None or not lead:
@@ -52,7 +53,7 @@ def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) ->
 
 
 def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
-    """Open the run that is due, and close any run that is late, stopped or replaced."""
+    """Begin the run that is due, and end any run that missed its start deadline, was stopped or is being replaced."""
     spec, schedule = builder.job.spec, builder.job.spec.schedule
     is_running = may_have_started(builder.wanted_state)
     if schedule is None or not spec.is_cron:
@@ -70,14 +71,15 @@ def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def close_failed_run(builder: DecisionBuilder) -> DecisionBuilder:
-    """Close the run if an earlier step marked the job as failed."""
+    """End the current cron run if an earlier step marked the job as failed."""
     return after_end(builder) if builder.status.verdict else builder
 
 
 def after_end(builder: DecisionBuilder) -> DecisionBuilder:
-    """Close the run if its instance has exited and will not be retried. `builder` must already reflect the exit.
+    """End the current run if its instance has exited and will not be retried.
 
-    Only an invalid spec fails a cron job permanently. After any other failure, the next run starts on schedule.
+    `builder` must already reflect the exit. Only an invalid spec fails a cron job permanently. After any other failure,
+    the next run starts on schedule.
     """
     run = open_run(builder.status)
     if run is None:
@@ -98,7 +100,8 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
 def _without_schedule(builder: DecisionBuilder, *, is_running: bool) -> DecisionBuilder:
     """Handle a job that is not a cron job.
 
-    If its schedule was removed, the job starts immediately. If it is a backup whose entry now has a schedule, it stops.
+    A job whose schedule was removed starts immediately. A backup replica is stopped if its bundle entry now has a
+    schedule, because only the primary runs on the schedule.
     """
     had_schedule = builder.status.schedule is not None
     if had_schedule:
@@ -185,10 +188,10 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
 
 
 def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
-    """Open a run, discarding the previous run's failure counts and node exclusion.
+    """Begin a run, discarding the previous run's failure counts and excluded node.
 
-    Instance IDs use the current generation, because after a database restore, nodes may remember later attempts of an
-    earlier generation.
+    The run's instance IDs are based on the job's current generation. IDs from an earlier generation could collide after
+    a database restore, because nodes may remember attempts that the restored database does not contain.
     """
     job = builder.job
     if job.generation != builder.status.run_generation:
@@ -208,7 +211,7 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
 
 
 def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> DecisionBuilder:
-    """Close the open run, if any. Consecutive missed runs share one history entry."""
+    """Record the outcome of the current run, if there is one. Consecutive missed runs share one history entry."""
     clock, now = _cron_status(builder), builder.now
     if clock.run is None:
         return builder
@@ -288,12 +291,15 @@ def start_time(spec: JobSpec, status: JobStatus) -> float | None:
 
 
 def last_handled(spec: JobSpec, clock: Clock) -> float:
-    """Return the time after which runs can be due. This prevents duplicate runs and runs before `startDateTime`."""
+    """Return the Unix time after which the next run must be scheduled.
+
+    This prevents duplicate runs, and runs before `startDateTime`.
+    """
     return clock.since if spec.start_date_time is None else max(clock.since, spec.start_date_time - 1)
 
 
 def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
-    """Return the decision for a cron job between runs, or None if a run is open."""
+    """Return the decision for a cron job that is waiting for its next run, or None if a run is in progress."""
     if not builder.job.spec.is_cron:
         message = "is stopped: only the primary replica runs on the schedule"
         return builder.with_status(phase="dormant").report(condition("Ready", True, "Dormant", message))

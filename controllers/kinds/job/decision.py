@@ -48,7 +48,7 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def wanted(self) -> str:
-        """The ID of the desired instance. Incrementing the attempt replaces that instance."""
+        """The ID of the desired instance. It includes the attempt number, so a new attempt replaces the instance."""
         return instances.wanted(self.job.uid, self.status)
 
     @property
@@ -78,7 +78,7 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def outdated(self) -> bool:
-        """True if the current run has an old spec. It keeps running until its replacement can start."""
+        """True if the current run uses an outdated spec. Such a run continues until its replacement can start."""
         return run_fingerprint(self.job.spec) != self.status.run_fingerprint
 
     @property
@@ -118,7 +118,7 @@ class DecisionBuilder(Builder[JobStatus]):
         finalizers: tuple[str, ...] | None = None,
         cite: Event | None = None,
     ) -> DecisionBuilder:
-        """Set the conditions.
+        """Set the job's conditions and restart counts, and schedule the next reconcile.
 
         `unschedulable` and `stalled` are (reason, message) pairs. `next_reconcile` is a Unix time.
         """
@@ -143,7 +143,8 @@ class DecisionBuilder(Builder[JobStatus]):
     def decision(self) -> Decision:
         """Build the decision.
 
-        A cancellation forces a requeue, because settling an effect that was never attempted does not enqueue the job.
+        If the decision cancels an effect, the job is requeued immediately. Nothing else would enqueue it if the
+        cancelled effect was never attempted.
         """
         decision = super().decision()
         return changed(decision, requeue_after=0.0) if self.cancel else decision

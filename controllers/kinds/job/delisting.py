@@ -1,8 +1,8 @@
 """Delays stopping an instance until the jobs that have it in a ready list have stopped using its address.
 
-By this point the instance is no longer the job's current one, so the bundles have already removed it from their lists.
-Each job that uses such a list enqueues this job after receiving its reload signal (see `ready_lists`). The wait is
-recorded in this job's status.
+An instance that is about to be stopped is no longer the job's current instance, so the bundles have already removed it
+from their ready lists. Each job that uses such a list enqueues the stopping job once it has been signalled to reload
+(see `ready_lists`). The wait is recorded in the stopping job's status.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> bool:
-    """Return True if the instance may have been listed, has no stop command yet, and is not being evicted."""
+    """Return True if the instance may be in a ready list, has no stop command yet, and is not being evicted."""
     permit = builder.status.disruption
     evicted = (
         claim.node in builder.view.evicting
@@ -58,9 +58,10 @@ def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> boo
 def _wait(
     builder: DecisionBuilder, row: Instance, stop: PendingStop | None
 ) -> tuple[DecisionBuilder, PendingStop | None]:
-    """Return the pending stop, or None once the instance may be stopped.
+    """Return the builder and the instance's pending stop, which is None once the instance may be stopped.
 
-    If a list no longer contains the address, the removal may be very recent, so its job is still given time to reload.
+    Even if no ready list contains the address any longer, it may have been removed only a moment ago, so the jobs that
+    used it are still given time to reload.
     """
     lists, now = list(_lists_with_alternative(builder)), builder.now
     if not lists:
@@ -85,9 +86,9 @@ def _wait(
 
 
 def _lists_with_alternative(builder: DecisionBuilder) -> Iterator[tuple[Job, tuple[Place, ...]]]:
-    """Yield the other jobs' ready lists that refer to this job's entry and can fall back to another ready instance.
+    """Yield each job and ready list that refers to this job's bundle entry and has another ready instance to use.
 
-    There is no point in waiting for a list that has no other instance to use.
+    If a list has no other instance to fall back on, there is no point in delaying the stop for it.
     """
     job, spec = builder.job, builder.job.spec
     ready_roles = {other.spec.role for other in _same_entry(builder) if is_listed_as_ready(other)}
@@ -107,7 +108,10 @@ def _same_entry(builder: DecisionBuilder) -> list[Job]:
 
 
 def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> DecisionBuilder:
-    """Pause the `stoppingSource` timeout, which is the source's grace period, until the stop command is sent."""
+    """Suspend the move's `stoppingSource` timeout until the stop command is sent.
+
+    That timeout is the old instance's grace period, so it must not run while the stop is being delayed.
+    """
     move = builder.status.move
     if move is None or move.phase != "stoppingSource":
         return builder

@@ -33,7 +33,10 @@ def start(
     takes_over: bool = False,
     status: JobStatus | None = None,
 ) -> Effect:
-    """Build a StartJob effect. `key` defaults to the job's role, and `status` to its stored status."""
+    """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
+
+    `status` defaults to the job's stored status.
+    """
     status = status or job.status
     run = None if status.schedule is None else status.schedule.run
     request = StartRequest(
@@ -58,7 +61,7 @@ def start(
 
 
 def prepare(start: Effect, instance: instances.InstanceId) -> Effect:
-    """Turn a start into a command that only prepares the instance, so that `begin` can start it instantly."""
+    """Convert a StartJob effect to PrepareJob, which sets up the instance so that `begin` can start it instantly."""
     return changed(start, kind="PrepareJob", key=instance.prepare_key)
 
 

@@ -13,7 +13,7 @@ from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.values import changed
 
 NODE_CAUSES: frozenset[ExitCause] = frozenset({"nodeLost", "fenced", "nodeShutdown"})
-"""Exit causes that are attributed to the machine's termination or reclamation, if there was one."""
+"""Exit causes that are reported as an eviction or reclamation instead, if the node was drained or reclaimed."""
 SERVER_CAUSES: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclaimed", "moveLost"})
 """Exit causes that are determined by the server. They take precedence over what the agent reports later."""
 
@@ -35,7 +35,7 @@ def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState)
 
 
 def end_instance(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> DecisionBuilder:
-    """Abandon the desired instance. The cause is committed together with the stop command."""
+    """Treat the desired instance as ended, recording the cause in the same commit as its stop command."""
     return _recover(builder, _unreported(builder, node, cause, reason))
 
 

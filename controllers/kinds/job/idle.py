@@ -66,7 +66,10 @@ def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> D
 
 
 def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
-    """Hold the allocation for the next start, unless its node is unresponsive, draining or rejected the start."""
+    """Report that the job is waiting to restart, and keep its allocation for the next start.
+
+    The allocation is released instead if its node is unresponsive, is draining or rejected the start.
+    """
     refused = builder.status.excluded_cause == "refused"
     unusable_nodes = {
         c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_draining_node(builder, c.node)

@@ -122,7 +122,7 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
 
 
 def may_have_started(state: InstanceState | None) -> bool:
-    """Return True if the instance may be alive, which requires that its start was at least attempted."""
+    """Return True if the instance is running, or if an attempt was made to start it and it may be running."""
     return isinstance(state, Running | StartUnknown) or (isinstance(state, StartSent) and state.record.attempts > 0)
 
 
@@ -133,9 +133,10 @@ def start_of(view: JobView, instance: str) -> EffectRecord | None:
 
 
 def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
-    """Return True if an instance on this node counts as ended because the node is lost.
+    """Return True if an instance on this node is considered ended because the node is lost.
 
-    With `onDisconnect: replace`, this also applies as soon as a terminating machine disconnects.
+    With `onDisconnect: replace`, the instance is also considered ended as soon as its node disconnects while the
+    machine is being terminated.
     """
     gone = node.terminating_since is not None and not node.connected
     if gone and spec.on_disconnect == "replace" and not spec.node_service:
@@ -172,7 +173,7 @@ def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
 
 
 def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
-    """Return the starts sent to nodes that have not responded since. Each may have created an instance."""
+    """Return the start commands whose nodes have not responded since they were sent. Each may have been executed."""
     return [
         start
         for start in view.effects.values()
@@ -183,7 +184,7 @@ def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
 
 
 def _cannot_have_arrived(node: NodeState, start: EffectRecord) -> bool:
-    """Return True if the new node's agent has never connected, and the start will not be retried."""
+    """Return True if the start command never reached the node: its agent never connected, and no retry will follow."""
     return bool(node.machine) and start.final
 
 

@@ -1,6 +1,7 @@
 """Tracks the cloud instances launched for a job, including their devices and the `machinesPerJobPerHour` limit.
 
-A job is scheduled on the devices that the instance type declares, and started on those that the instance reports.
+A job is scheduled using the devices that the instance type declares, but is started with the devices that the instance
+reports after booting.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ def identity(builder: DecisionBuilder, attempt: int) -> str:
 
 
 def charge(builder: DecisionBuilder) -> DecisionBuilder:
-    """Update the launch count from the job's last exit and rejected starts, before it is rescheduled."""
+    """Update which launches count towards `machinesPerJobPerHour`, based on the last exit and rejected starts."""
     charged = (_charged(builder, launch) for launch in builder.status.launches)
     return _with_launches(builder, [launch for launch in charged if launch is not None])
 
 
 def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
-    """Record the assignment's launch, if it needs one. An instance that the job returns to no longer counts."""
+    """Record the cloud instance that the job was assigned to, and launch it if it is new.
+
+    If the job returns to an instance that was launched for it earlier, that launch no longer counts towards the limit.
+    """
     assert assignment.placed is not None
     node, previous = assignment.placed.node, builder.status.launches
     if assignment.machine is not None:
@@ -45,14 +49,14 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
 
 
 def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
-    """Clear the rejections recorded for the node's machine image, now that the job is running on it."""
+    """Forget the start rejections recorded for the node's machine image, now that the job is running on that image."""
     refusals = builder.status.refusals
     image = builder.view.image_of_new_instance(node, builder.now) if refusals else ""
     return builder.with_status(refusals=tuple(r for r in refusals if r.machine_image != image)) if image else builder
 
 
 def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
-    """Return the updated launch, or None if it no longer counts."""
+    """Return the launch with its outcome applied, or None if it no longer counts towards the hourly launch limit."""
     if launch.used_up_at is None:
         launch = _with_outcome(builder, launch)
     expired = launch.used_up_at is not None and builder.now - launch.used_up_at >= HOUR
@@ -96,7 +100,7 @@ def has_reported_devices(builder: DecisionBuilder, claim: Allocation) -> bool:
 
 
 def claim_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
-    """Reschedule the job once its machine reports its devices. It keeps its node if the devices suffice."""
+    """Reschedule the job once its new machine reports its actual devices. The job stays if they meet its needs."""
     claim = builder.wanted_claim
     if claim is None or not isinstance(builder.wanted_state, NotStarted) or not has_reported_devices(builder, claim):
         return builder

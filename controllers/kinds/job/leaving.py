@@ -25,7 +25,7 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
-    """Reschedule the job if the machine it is waiting for will not be ready in time. No restart is counted."""
+    """Reschedule the job, without counting a restart, if the machine it is waiting for will not be ready in time."""
     claim = _live_claim(builder)
     problem = "" if claim is None else builder.view.node(claim.node).failed_machine
     if claim is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
@@ -34,9 +34,10 @@ def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
-    """Evict the job when a forced drain times out. Until then, only jobs that need no migration leave.
+    """Move the job off a draining node without a migration.
 
-    No restart is counted. A node service stays until its machine is terminated.
+    A running job is evicted when a forced drain times out. Before that, a job leaves only if it is stopped or has not
+    started yet. Leaving does not count as a restart. A node service stays until its machine is terminated.
     """
     claim = _live_claim(builder)
     if claim is None or claim.service:
@@ -56,7 +57,7 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
-    """Return the instances that outlived the grace period after a forced drain timed out."""
+    """Return the instances to kill because they have not stopped within the grace period after a forced drain."""
     overdue_nodes = {node for node, ended in builder.view.evicting.items() if builder.now >= ended + KILL_GRACE_SECONDS}
     remaining = (claim for claim in builder.view.allocations if claim.node in overdue_nodes and not claim.service)
     return frozenset(claim.instance for claim in remaining)

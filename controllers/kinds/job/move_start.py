@@ -1,4 +1,4 @@
-"""Starts a move: allocates a target node, then waits for the move's turn."""
+"""Starts a move: allocates capacity on a target node, then acquires a disruption permit and a move slot."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
 
 
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
-    """Reject other migrations, since a job makes one move at a time. The rejections are stored in the job's status."""
+    """Reject the job's other migrations, since only one move can run at a time. Rejections are stored in its status."""
     move = move_steps.current_move(builder)
     others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.is_finished)
     added = tuple(name for name in others if name not in move.refused)
@@ -68,7 +68,7 @@ def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def find_target(builder: DecisionBuilder) -> DecisionBuilder:
-    """Allocate a target, unless the move may have to wait indefinitely before using it."""
+    """Allocate capacity on a target node, unless the move is blocked and might hold that capacity indefinitely."""
     move = move_steps.current_move(builder)
     abort_reason = move_steps.abort_reason(builder)
     if abort_reason:
@@ -93,7 +93,7 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def may_wait_indefinitely(verdict: Wait) -> bool:
-    """Return True if the move should wait without a target, because the blocking job may need that capacity."""
+    """Return True if a blocked move must not hold capacity on a target, because the job blocking it may need it."""
     return verdict.reason != "Busy" or verdict.job.status.phase == "pending"
 
 
@@ -153,7 +153,10 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
 
 
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
-    """Return the allocations to ignore when planning: those held by the group on the source or on a failed target."""
+    """Return the IDs of the allocations to treat as free when choosing a target node.
+
+    These are the allocations that this job and its co-located jobs hold on the source node or on a failed target.
+    """
     job, view = builder.job, builder.view
     owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in colocation.colocated_jobs(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
@@ -190,7 +193,8 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
 def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     """Restart the move if it is still preparing and its target is unusable. The same reconcile finds a new target.
 
-    This is also how a move swaps a new instance's planned devices for the real ones.
+    A move also restarts when a newly launched target reports its devices, so that the allocation refers to the actual
+    devices instead of the planned ones.
     """
     move = move_steps.current_move(builder)
     if move.phase != "preparing":
@@ -222,7 +226,10 @@ def _launch_problem(builder: DecisionBuilder, name: str) -> str:
 
 
 def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
-    """Acquire the permit and one of the pool's `maxMoving` slots atomically. An update needs no slot."""
+    """Atomically acquire the disruption permit and one of the pool's `maxMoving` slots.
+
+    Returns the builder and whether the move may proceed. A move that is part of an update needs no slot.
+    """
     move, request = move_steps.current_move(builder), request_of(builder)
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait):

@@ -53,7 +53,7 @@ def abort_reason(builder: DecisionBuilder) -> str:
 
 
 def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
-    """Update the move. The migration mirrors the reason, so it is enqueued when the reason changes."""
+    """Update fields of the job's move. If the reason changes, enqueue the migration, whose status shows it."""
     before = current_move(builder)
     move = before.model_copy(update=fields)
     modified = builder.with_status(move=move)
@@ -63,7 +63,10 @@ def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
 
 
 def enter(builder: DecisionBuilder, phase: MovePhase, *, extra_seconds: float = 0.0) -> DecisionBuilder:
-    """Enter a phase and enqueue the migration, which mirrors it. `extra_seconds` extends the phase's timeout."""
+    """Advance the move to a phase, and enqueue the migration so that its status is updated.
+
+    `extra_seconds` extends the phase's timeout.
+    """
     steps = (*current_move(builder).steps, step_now(builder, phase, extra_seconds))
     return _enqueue_migration(with_fields(builder, steps=steps))
 
@@ -85,7 +88,10 @@ def _enqueue_migration(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuilder:
-    """End the move. A lost move also ends the desired instance, without counting against the restart limit."""
+    """End the move with the final phase and reason.
+
+    The phase `lost` also ends the desired instance, which does not count against the restart limit.
+    """
     outcome = _outcome(builder, phase, reason)
     builder = with_fields(enter(builder, phase), reason=reason).with_status(migration=None)
     if phase != "lost":

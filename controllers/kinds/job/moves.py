@@ -1,8 +1,8 @@
 """Moves a job to another node, for a migration or for an update with `overlap`.
 
 The move's entire state is stored in the job's status. `advance` runs at the start of each reconcile and steps through
-the phases in `move_rules` as far as it can. Once the source is told to stop, the target becomes the desired instance,
-and the remaining steps treat it as such: they stop the source and report on the target.
+the phases in `move_rules` as far as it can. Once the old instance (the source) is to be stopped, the new one (the
+target) becomes the desired instance. The remaining reconcile steps then stop the source and report the target's status.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
 
 RETRY_SECONDS = 5.0
-"""How often a move that is waiting for its turn looks for a target, or rechecks its current target."""
+"""How often a move that is not yet allowed to proceed looks for a target, or rechecks its current target."""
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
@@ -102,7 +102,7 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
-    """Return the old instance if it has outlived its grace period."""
+    """Return the move's old instance if it must be killed because it has not stopped within its grace period."""
     move = builder.active_move
     late = move is not None and move.phase == "stoppingSource" and move_steps.is_timed_out(move, builder.now)
     return frozenset({move.source}) if move is not None and late else frozenset()
@@ -161,7 +161,11 @@ def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBuilder, bool]:
-    """Wait for co-located jobs before a disruptive phase, and then for the move's turn."""
+    """Return the builder and whether the move may enter the phase.
+
+    A disruptive phase requires all co-located jobs to be ready. Leaving `preparing` also requires a disruption permit
+    and a move slot.
+    """
     move = move_steps.current_move(builder)
     if phase in ("cutover", "stoppingSource"):
         builder = move_steps.with_fields(builder, ready=True)
@@ -257,7 +261,8 @@ def _target_devices(builder: DecisionBuilder, move: Move) -> tuple[str, ...]:
 def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
     """Return why the job must stay on its node, or an empty string.
 
-    An overlapping move may still interrupt a co-located job, whose peers can have failed since the permit was taken.
+    The disruption budget is checked again for a job with co-located jobs. Even an overlapping move may interrupt them,
+    and their peers may have failed since the permit was acquired.
     """
     reason = move_steps.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
@@ -328,7 +333,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
 
 
 def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_rules.MoveCommand]) -> Iterator[Effect]:
-    """Yield the effects for these commands. Later steps issue the stops, for every instance that is not protected."""
+    """Yield the effects for the move's commands. Stop commands are left to the later `stop_unwanted` step."""
     job = builder.job
     if move.target is not None and move.target_node is not None:
         target = instances.parse_id(move.target)
@@ -390,7 +395,7 @@ def _target_key(builder: DecisionBuilder, move: Move) -> str:
 
 
 def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
-    """Return True if every migration has recorded its outcome, and nothing remains to stop or resume."""
+    """Return True if the move's migrations have recorded their outcomes, and no instance needs stopping or resuming."""
     names = {move.migration, *move.refused}
     if any(migration.name in names and not migration.status.is_finished for migration in builder.view.migrations):
         return False

@@ -18,7 +18,7 @@ RECHECK_SECONDS = 30.0
 
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
-    """Acquire the permit, or record what is blocking it. Return whether the instance may be disrupted."""
+    """Acquire a disruption permit, or record what is blocking it. Return whether the instance may be disrupted."""
     verdict = check(builder, request)
     if isinstance(verdict, Wait):
         return wait(builder, request.cause, verdict), False
@@ -35,7 +35,11 @@ def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilde
 
 
 def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
-    """Evaluate a request. If the node is draining, the drain's urgency applies, since any restart moves the job."""
+    """Return whether the job may be disrupted now or has to wait.
+
+    If its node is draining, the request is at least as urgent as the drain, since any restart moves the job off the
+    node.
+    """
     drain = builder.view.drains.get(builder.status.node or "")
     if drain is not None:
         request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
@@ -111,14 +115,17 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
 
 
 def _availability(job: Job) -> tuple[object, ...]:
-    """Return the status fields that determine whether and when a sibling gets its permit."""
+    """Return the parts of the job's status that determine whether and when a sibling gets a disruption permit."""
     status = job.status
     waits_for = None if status.deferred is None else status.deferred.reason
     return status.disruption, disruption.is_serving(job), status.phase, status.observed_generation, waits_for
 
 
 def _queue_heads(waiting: list[Job]) -> tuple[Ref, ...]:
-    """Return the first job in each group of equivalent waiters. When it stops waiting, it enqueues the next job."""
+    """Group the jobs waiting for a permit by what they are waiting for, and return the first job of each group.
+
+    Only that job needs to be enqueued, because it enqueues the next one when it stops waiting.
+    """
     heads: dict[tuple[object, ...], Ref] = {}
     for job in waiting:
         deferred, spec = job.status.deferred, job.spec

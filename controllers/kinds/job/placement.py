@@ -61,7 +61,7 @@ LARGE_BACKLOG = 1000
 AFTER_RESERVATION_SECONDS = 1.0
 """How long a job that has left a reservation waits, so that jobs already waiting for the capacity are placed first."""
 TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
-"""Filters that a node may pass later without any change to the job."""
+"""Placement filters that a rejected node may satisfy later, without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
 NO_PROGRAM = "noProgram"
@@ -70,7 +70,7 @@ PLACEMENT_FAILURES = {
     NOT_ADMITTED: "is unschedulable: a placement plugin rejected it",
     NO_PROGRAM: "is unschedulable: every node that fits has rejected its start",
 }
-"""PlacementFailed messages by the payload's code. They omit details so that repeated events can be deduplicated."""
+"""The PlacementFailed event message for each code. Details are omitted so that repeats can be deduplicated."""
 
 
 class _Failure(NamedTuple):
@@ -117,19 +117,19 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
-    """Return True if the instance on a lost node may still be running and worth keeping.
+    """Return True if the instance on a lost node may still be running, and could be kept if the node comes back.
 
-    This is not the case with `onDisconnect: stop`, where the instance has stopped by now, or if an operator has
-    abandoned the node, or if its machine is being terminated.
+    This is False with `onDisconnect: stop`, because the instance has stopped by now. It is also False if an operator
+    has abandoned the node, or if its machine is being terminated.
     """
     node = builder.view.node(claim.node)
     return builder.job.spec.on_disconnect == "replace" and not node.given_up and node.terminating_since is None
 
 
 def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
-    """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may return.
+    """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may come back.
 
-    `without_claim` is the builder after that instance has been abandoned.
+    `without_claim` is the state that the builder would be in if that instance were abandoned.
     """
     unplaced = reconcile_unplaced(without_claim)
     if not unplaced.needs_capacity:
@@ -177,15 +177,18 @@ def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
-    """Return True if this backup must delay its first placement attempt until the primaries it avoids have had one."""
+    """Return True if this backup must wait for its primary's first placement attempt before making its own.
+
+    This applies only to a backup that has to be placed away from its primary.
+    """
     return not builder.status.plans and any(primary.untried for primary in _primaries_to_avoid(builder))
 
 
 def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
     """Return the pending primaries that should retry placement before this backup takes the capacity that it found.
 
-    A backup yields only once. If it went first, the primary could be scheduled next to it, because placement keeps a
-    backup away from its primary but not the reverse.
+    A backup yields only once. If it were placed first, the primary could be scheduled next to it, because placement
+    keeps a backup away from its primary but not the reverse.
     """
     primaries = _primaries_to_avoid(builder)
     ready = conditions.find(builder.status.conditions, "Ready") if primaries else None
@@ -195,7 +198,7 @@ def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
 
 
 def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
-    """Return the primaries that the job must avoid. Applies only to a backup that has never run."""
+    """Return the primary jobs that this backup must be placed away from. Empty for a primary, or once it has run."""
     spec = builder.job.spec
     if spec.role != "backup" or builder.status.ever_ran:
         return []
@@ -254,7 +257,11 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 
 
 def _preferred_node(builder: DecisionBuilder) -> str | None:
-    """Return a node that was launched for the job and has just reported its GPUs, or else one with the job's image."""
+    """Return the node to try first, or None.
+
+    This is the node that was launched for the job and has just reported its GPUs or, failing that, the node that has
+    already pulled the job's image.
+    """
     booted = (claim.node for claim in builder.ended_claims if launches.has_reported_devices(builder, claim))
     return next(booted, builder.status.next_node)
 
@@ -275,7 +282,10 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
-    """Start with empty volumes if an operator has abandoned the node that held the data."""
+    """Unpin the job from the node that holds its volumes if an operator has abandoned that node.
+
+    The job then starts elsewhere with empty volumes.
+    """
     node = builder.status.data_node
     if node is None or not builder.view.node(node).given_up:
         return builder
@@ -300,7 +310,7 @@ def _describe_pin(request: Request, rejection: str) -> str:
 
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Suggest a fix if the job has an image but no node can run containers. Otherwise return an empty string.
+    """Return a suggested fix if the job needs a container engine but no node has one, or an empty string.
 
     Pools with an elastic tier are skipped, because the tier reports its own reason.
     """
@@ -390,7 +400,10 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
 
 
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:
-    """Wait for capacity. A node that rejected the start is avoided only once, since it may be the only node."""
+    """Report that the job is unschedulable, and schedule a retry.
+
+    A node that rejected the job's start is excluded from only one attempt, since it may be the only node that fits.
+    """
     code, reason, problem, stuck, rejection, needs_node = failure
     avoided_once = builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
     recorded = builder.status.planned_at == builder.now
@@ -442,9 +455,10 @@ def retry_seconds(waiting_jobs: int) -> float:
 
 
 def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:
-    """Return the jobs waiting for this job: the rest of its co-located group and, for a primary, the backups.
+    """Return the pending jobs that are waiting for this job to be placed.
 
-    `only_untried` excludes jobs that have already had a placement attempt, since this job's failure cannot help them.
+    These are its co-located jobs and, for a primary, the backups. `only_untried` excludes jobs that have already had a
+    placement attempt, since this job's failure cannot help them.
     """
     spec = builder.job.spec
     refs = []

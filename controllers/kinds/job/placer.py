@@ -1,4 +1,4 @@
-"""Builds a job's placement request, and the allocation and event for the result."""
+"""Builds a job's placement request, and converts the result to an allocation and an event."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def placement_request(
 def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal], now: float | None) -> frozenset[str]:
     """Return the excluded nodes that may still be used if no other node fits.
 
-    The node on which the job failed is the preferred fallback. An instance that was launched for the job and rejected
-    it for a transient reason also qualifies, since a new instance would be no different.
+    The node on which the job failed is the preferred fallback. A cloud instance that was launched for the job and
+    rejected its start for a transient reason also qualifies, since launching another one would not help.
     """
     avoided = frozenset(() if status.excluded_node is None else (status.excluded_node,))
     refused = {refusal.node for refusal in refusals}

@@ -1,7 +1,8 @@
 """Keeps a running instance's ready lists up to date, and records which addresses the instance may be using.
 
-A list write resends the instance's existing files with different addresses. It therefore needs no permit, leaves the
-job Ready, and is sent even while an update or reload is deferred. See `delisting` for how a listed job waits to stop.
+A ready list is a file that lists the addresses of an entry's ready jobs. A list write resends the instance's existing
+files with only those addresses changed. It therefore needs no disruption permit, leaves the job Ready, and is sent even
+while an update or reload is deferred. See `delisting` for how a listed job waits before it stops.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ FIELD = "readyLists"
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
-    """Write changed lists to the desired instance and signal it, provided that it has become ready."""
+    """Send changed ready lists to the desired instance and signal it to reload, provided that it has become ready."""
     if not builder.status.ready_lists and not any(file.ready for file in builder.job.spec.files.values()):
         return builder
     state = builder.wanted_state
@@ -53,14 +54,20 @@ def is_list_write(record: EffectRecord) -> bool:
 
 
 def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
-    """Return an instance's writes, newest first. Within a generation, a list write is older than a file write."""
+    """Return the WriteFiles effects for an instance, newest first.
+
+    Within one generation, an update of the ready lists is considered older than an update of the files.
+    """
     records = (record for record in builder.view.effects.values() if record.kind == WRITE)
     writes = (record for record in records if record.request["instance"] == instance)
     return sorted(writes, key=lambda write: (write.generation, not is_list_write(write)), reverse=True)
 
 
 def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
-    """Return the writes that may have reached the instance, newest first, back to the last confirmed write or start."""
+    """Return the effects whose files the desired instance may currently be using, newest first.
+
+    These are the unconfirmed writes, followed by the last confirmed write or, if there is none, the start command.
+    """
     sent: list[EffectRecord] = []
     for write in writes_to(builder, builder.wanted):
         if write.state == "applied":
@@ -72,7 +79,7 @@ def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
 
 
 def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBuilder:
-    """Send changed lists. Only one write is in flight at a time, and each generation's lists are sent once."""
+    """Send the ready lists if they have changed, with one write in flight at a time and at most one per generation."""
     job, base = builder.job, sent[-1]
     lists = {entry: _current(job.spec, entry) or old for entry, old in base.request.get(FIELD, {}).items()}
     if not lists or all(record.request.get(FIELD) == lists for record in sent):
@@ -99,7 +106,10 @@ def _report_error(builder: DecisionBuilder, latest: EffectRecord) -> DecisionBui
 
 
 def _record(builder: DecisionBuilder, requests: Iterable[Document]) -> DecisionBuilder:
-    """Store these requests' addresses, and enqueue the jobs that were delisted, since they may be waiting to stop."""
+    """Record the addresses in these requests in `status.readyLists`.
+
+    Jobs whose addresses are no longer listed are enqueued, since they may be waiting for that in order to stop.
+    """
     lists: dict[str, tuple[Place, ...]] = {}
     for request in requests:
         for entry, places in request.get(FIELD, {}).items():

@@ -46,7 +46,7 @@ class RecoveryRule(NamedTuple):
     """The restart counts against the restart limit."""
     backoff: bool = False
     always_restarts_services: bool = False
-    """A job that does not run to completion restarts even with `onRuntimeFailure: drop`."""
+    """The job restarts even with `onRuntimeFailure: drop`, unless it runs to completion."""
     severity: Literal["Normal", "Warning"] = "Normal"
 
 
@@ -87,7 +87,8 @@ class Recovery:
 def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
     """Complete the job, schedule its next attempt, or mark it as failed.
 
-    The exit cause takes precedence over the exit code: code 0 counts as success only if the process exited unprompted.
+    The exit cause takes precedence over the exit code: code 0 counts as success only if the process exited without
+    being asked to stop.
     """
     last, rule = end.exit, RULES[end.exit.cause]
     if (last.cause, last.code) == ("exited", 0) and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
@@ -166,9 +167,10 @@ def rejection_event(start: EffectRecord) -> Event:
 
 
 def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_image: str) -> JobStatus:
-    """Record a rejected start if the node lacks something that the job needs.
+    """Add a rejected start to `status.refusals` if the node lacks something that the job needs.
 
-    A missing container engine already shows in the node's labels, so it is recorded only to rule out a machine image.
+    A missing container engine is already visible in the node's labels. It is therefore recorded only for a new cloud
+    instance, so that no more instances are launched from the same machine image.
     """
     if start.code not in NODE_SPECIFIC_ERRORS and not (start.code == NO_RUNTIME and machine_image):
         return status
@@ -235,9 +237,10 @@ def _mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
 
 
 def restart_limit(spec: JobSpec, pool: Pool | None) -> int | None:
-    """Return the restarts allowed per hour, from the job, its failure policy, the pool or the default, in that order.
+    """Return the number of restarts allowed per hour.
 
-    None means that no limit applies: the job is either never restarted, or is a node service and always restarted.
+    The limit comes from the job, the pool's entry for its failure policy, the pool or the default, in that order. None
+    means that no limit applies: the job is either never restarted, or is a node service and always restarted.
     """
     requirements = spec.requirements
     if requirements.on_runtime_failure == "drop" or spec.node_service:
@@ -258,8 +261,8 @@ def recent_restarts(status: JobStatus, now: float) -> tuple[float, ...]:
 def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float) -> JobStatus:
     """Adjust the status timestamps after a system clock change.
 
-    Earlier restarts are given the time of the change, so that none leaves the one-hour window early. A start time that
-    is now far in the future is capped at the maximum backoff.
+    Restarts from before the change are moved to the time of the change, so that they still count for a full hour. A
+    start time that is now far in the future is capped at the maximum backoff.
     """
     if clock_set_at is None:
         return status
@@ -270,7 +273,7 @@ def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float
 
 
 def known_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
-    """Return the recent rejections, plus older ones that still rule out a machine image."""
+    """Return the recent start rejections, plus older ones that still prevent launches from a machine image."""
     known = (*status.recent_refusals(now), *image_refusals(status, now))
     return tuple(refusal for refusal in status.refusals if refusal in known)
 

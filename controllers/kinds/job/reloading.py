@@ -25,10 +25,10 @@ REPORT_SECONDS = 1.0
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
-    """Write the changed files of a ready instance, and signal it.
+    """Send changed files to a ready instance, and signal it to reload.
 
-    Only one write is in flight at a time, so that old contents never overwrite new ones. Address-only changes need no
-    permit, because jobs that list each other would otherwise deadlock.
+    Only one write is in flight at a time, so that old contents never overwrite new ones. A change that affects only
+    addresses needs no disruption permit, because jobs that list each other would otherwise deadlock.
     """
     job, spec, state, deferred = builder.job, builder.job.spec, builder.wanted_state, builder.status.deferred
     if spec.reload_signal is None or not spec.active or (deferred is not None and deferred.cause != "move"):
@@ -57,7 +57,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _writes_current_files(write: EffectRecord, job: Job, files: Document) -> bool:
-    """Return True if the write carries the current files. A cancelled, superseded write does not count."""
+    """Return True if the write contains the job's current files, ignoring cancelled writes of older generations."""
     return write.generation == job.generation or (write.code != CANCELLED and _files_in(write) == files)
 
 
@@ -112,7 +112,10 @@ def _writes(builder: DecisionBuilder, instance: InstanceId) -> list[EffectRecord
 
 
 def _last_sent(builder: DecisionBuilder, instance: InstanceId) -> tuple[Document, bool]:
-    """Return the files last sent to the instance, and whether it is known to have them. A write can fail midway."""
+    """Return the files last sent to the instance, and whether the instance is known to have them.
+
+    That is uncertain after an unconfirmed write, because a write can fail midway.
+    """
     for write in ready_lists.writes_to(builder, str(instance)):
         if write.state == "applied" or (write.attempts and not ready_lists.is_list_write(write)):
             return _files_in(write), write.state == "applied"

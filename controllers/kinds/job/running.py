@@ -1,4 +1,4 @@
-"""Takes a job's desired instance from allocation to running process, and reports its conditions."""
+"""Starts a job's desired instance once it has an allocation, tracks the instance, and reports the job's conditions."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: Instan
 
 
 def _has_launched_node_connected(builder: DecisionBuilder, name: str) -> bool:
-    """Return True if the instance that was launched for the job has just connected.
+    """Return True if the cloud instance that was launched for the job has just connected.
 
-    The job's recent restarts are then reset, because the per-job launch limit bounds a crash loop instead.
+    The caller then clears the job's recent restarts, because `machinesPerJobPerHour` limits a crash loop instead.
     """
     ready = conditions.find(builder.job.status.conditions, "Ready")
     if ready is None or ready.reason != "Provisioning" or builder.job.status.node != name:
@@ -71,9 +71,9 @@ def _reservation(builder: DecisionBuilder, claim: Allocation) -> TakenFrom | Non
 
 
 def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
-    """Issue the start when it is due, unless the job was stopped after its capacity was allocated.
+    """Issue the start command when it is due, or release the allocation if the job must no longer start there.
 
-    Releasing the allocation consumes the attempt, because a launched node may be named after it.
+    Releasing the allocation also advances the attempt number, because a launched node's name may be derived from it.
     """
     spec, node = builder.job.spec, claim.node
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):

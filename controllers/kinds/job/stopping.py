@@ -35,7 +35,10 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 DISCONNECTED_CHECK_SECONDS = 30.0
-"""Polling interval for an unallocated instance on a disconnected node. No event enqueues the job in that case."""
+"""How often a job rechecks an instance that has no allocation and is on a disconnected node.
+
+The job has to poll, because no event enqueues it in that case.
+"""
 EVICTION_CHECK_SECONDS = 1.0
 """How often an evicted job checks whether its node has disconnected or its grace period has expired."""
 UNFENCED = "it was started before onDisconnect was set to stop, so its node will not stop it"
@@ -49,10 +52,10 @@ class LiveInstance(NamedTuple):
 
 
 def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> DecisionBuilder:
-    """Stop the obsolete instances, and cancel starts that may not have reached an agent.
+    """Stop the obsolete instances, and cancel start commands that may not have reached an agent.
 
-    Instances in `kill` were already told to stop and get no further grace period. Those in `status.pendingStops` are
-    skipped until they have left other jobs' ready lists.
+    Instances in `kill` have already been asked to stop, and get no further grace period. Instances in
+    `status.pendingStops` are skipped until they have been removed from other jobs' ready lists.
     """
     keep = builder.protected_instances | {stop.instance for stop in builder.status.pending_stops}
     view = builder.view
@@ -92,7 +95,7 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
-    """Return the keys of stops that no agent will acknowledge, which would otherwise block deletion."""
+    """Return the keys of pending stop commands for lost nodes, which would block deletion unless cancelled."""
     view = builder.view
     lost = {instance for instance, state in builder.states.items() if isinstance(state, NodeLost)}
     lost |= {row.id for row in unwanted_instances(view) if _is_given_up(builder, row)}

@@ -63,9 +63,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _request(builder: DecisionBuilder) -> Request:
-    """Build the disruption request.
+    """Build the disruption request for applying the job's changed spec.
 
-    If the job's restart time is later than its owner's, the request came from `rmctl restart JOB` or `stop --now`.
+    If the job's `restartedAt` is later than its owner's, the change came from `rmctl restart JOB` or `stop --now`.
     """
     spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
     restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
@@ -76,7 +76,10 @@ def _request(builder: DecisionBuilder) -> Request:
 
 
 def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
-    """Return True if the old instance is running and the new one should take over immediately."""
+    """Return True if the old instance should keep running until its replacement is able to start.
+
+    This requires that the old instance is running, and that the new spec is meant to run immediately.
+    """
     spec, view, old = builder.job.spec, builder.view, builder.wanted_state
     if not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
         return False
@@ -177,7 +180,7 @@ def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:
 def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal]) -> tuple[str | None, str]:
     """Return a node for the new instance, preferably the current node, and an error message if no node fits.
 
-    If a cloud instance has to be launched first, there is neither a node nor an error.
+    If a cloud instance has to be launched first, the node is None and the message is empty.
     """
     job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
     assert view.pool is not None
@@ -201,9 +204,10 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
 
 
 def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
-    """Return the allocations of siblings that the same change removes or restarts, so that entries can swap ports.
+    """Return the IDs of the allocations of siblings that the same change removes or restarts.
 
-    Jobs in the same entry restart one after another, so their allocations still count.
+    Placement treats them as free, so that two entries can swap ports. Jobs in this job's own entry restart one after
+    another, so their allocations are left out unless the update is `allAtOnce`.
     """
     view, entry = builder.view, builder.job.spec.entry
     return [
@@ -232,10 +236,10 @@ def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
 
 
 def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
-    """Begin a new run, preferring `node`, which has its image. If `node` is None, the placer chooses."""
+    """Begin a run of the new spec. `node` is the preferred node because it has the image, or None for any node."""
     job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
-        builder = cron.after_end(exits.after_end(builder, claim, state))  # or the finished run would be repeated
+        builder = cron.after_end(exits.after_end(builder, claim, state))  # so the finished run is not repeated
     status = builder.status
     keeps_data = job.spec.container is not None and job.spec.container.has_named_volumes
     new_run = updated(

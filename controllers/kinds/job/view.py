@@ -58,9 +58,9 @@ class NodeState:
     address: str = ""
     zone: str = ""
     heard_at: float = 0.0
-    """Unix time of the last heartbeat."""
+    """The Unix time of the last heartbeat."""
     machine: str = ""
-    """Describes the cloud instance while it is starting."""
+    """A description of the node's cloud instance while it is starting, or an empty string."""
     failed_machine: str = ""
     """Why the cloud instance failed to start, or did not start in time."""
     terminating_since: float | None = None
@@ -81,7 +81,7 @@ class Sibling:
     """The job is pending and may be scheduled."""
     planned_at: float | None = None
     serves: bool = True
-    """The job is ready, or is not expected to be soon, so there is no point in waiting for it."""
+    """True if the job is ready or is not expected to become ready soon. Either way, there is no need to wait for it."""
     node: str | None = None
     is_moving: bool = False
     """A migration is requested or in progress."""
@@ -90,7 +90,7 @@ class Sibling:
     move: Move | None = None
     """Its active move, if any."""
     lacking: frozenset[str] = frozenset()
-    """Other nodes that reported its program as missing in the last hour."""
+    """The nodes, other than its current one, that reported this job's program as missing in the last hour."""
 
 
 @dataclass(frozen=True)
@@ -104,14 +104,14 @@ class JobView:
     nodes: Mapping[str, NodeState] = field(default_factory=dict)
     siblings: Sequence[Sibling] = ()
     sibling_jobs: Sequence[Job] = ()
-    """The owner's other jobs, for `may_disrupt`. For a node service, they are read only when a permit is needed."""
+    """The other jobs of the same owner, for `may_disrupt`. For a node service, read only when a permit is needed."""
     address_users: Sequence[Job] = ()
     """The jobs whose ready lists may contain this job's address: its siblings, and jobs that refer to its bundle."""
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
     missing_secret: str | None = None
-    """Describes a secret key that the changed spec needs but that does not exist."""
+    """An error message if the changed spec needs a secret key that does not exist."""
     drains: Mapping[str, Drain] = field(default_factory=dict)
     """The drains of the job's nodes."""
     fleet: FleetView = field(default_factory=FleetView)
@@ -123,7 +123,7 @@ class JobView:
     migrations: Sequence[Migration] = ()
     """The job's migrations, oldest first."""
     slots: Sequence[MoveSlot] = ()
-    """The moving and queued jobs in its pool and bundle. Read only if the job has a migration."""
+    """The move slots held or awaited by jobs in the same pool or bundle. Read only if this job has a move."""
     supply: Supply = NO_SUPPLY
     ended_launches: frozenset[str] = frozenset()
     """The nodes in `status.launches` whose instances have ended or are being terminated."""
@@ -143,8 +143,10 @@ class JobView:
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
-    """The bundle's essential jobs on the node where this job's instance ended, each with its view.
-    Their instances may have ended too, even if those jobs have not been reconciled yet."""
+    """The bundle's essential jobs on the node where this job's instance ended, each paired with its own view.
+
+    Their instances may have ended too, even if those jobs have not been reconciled yet.
+    """
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
@@ -214,7 +216,10 @@ def _service_needs_permit(job: Job, view: JobView) -> bool:
 
 
 def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool) -> JobView:
-    """Add the data needed to decide whether a running instance may be replaced. Evictions also need the budget."""
+    """Add the owner's disruption budget and restart time, and any missing secret, to the view.
+
+    These determine whether a running instance may be replaced. Evictions also need the budget.
+    """
     name = job.spec.bundle
     owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
     missing = (
@@ -276,9 +281,9 @@ def _siblings(job: Job, reader: FleetReader) -> list[Job]:
 
 
 def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> list[Job]:
-    """Return the jobs in other bundles whose ready lists may contain this job.
+    """Return the jobs in other bundles whose ready lists may contain this job's address.
 
-    Both lookups are cached, and the result of the first is shared by all jobs.
+    Both label lookups are cached, and all jobs share the result of the first.
     """
     listable = not job.spec.node_service and any(row.state == "ready" and row.ports for row in view.instances)
     if not listable or not reader.by_label(Job, USES_OTHERS, "true"):
@@ -288,13 +293,16 @@ def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> lis
 
 
 def _essentials(siblings: Sequence[Job]) -> list[Job]:
-    """Return the essential jobs that have observed the bundle's last change or restart, which clears failures."""
+    """Return the essential siblings whose status is up to date with the bundle's last change or restart.
+
+    A change or restart clears failures, so an older status may show a failure that no longer applies.
+    """
     current = (job for job in siblings if job.status.history_generation >= job.spec.history_generation)
     return [job for job in current if job.spec.requirements.essential and not job.deleting]
 
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:
-    """Return the nodes that the job may have lost or been forced off. An ordinary exit does not implicate the node."""
+    """Return the nodes that were lost, or that the job was forced to leave. Ordinary exits are not included."""
     nodes = {name for name, node in view.nodes.items() if node.lost} | view.evicting.keys()
     if any(row.alive and row.node not in nodes for row in view.instances):
         return set()
