@@ -51,7 +51,7 @@ class Supply:
         return next((shape for shape in self.shapes(tier) if shape.instance_type == instance_type), None)
 
     def zone_of(self, tier: Tier, place: str) -> str:
-        """Return the zone of a subnet or zone name, or an empty string if it is unknown."""
+        """Given a subnet or a zone name, return its zone, or an empty string if it is unknown."""
         return self.catalog(tier).subnet_zones.get(place, "") if place in tier.launch_subnets else place
 
     def zones(self, tier: Tier, places: Sequence[str]) -> tuple[str, ...]:

@@ -51,7 +51,7 @@ class Gpu(NamedTuple):
     mig_instances: tuple[MigInstance, ...] | None = None
     health: GpuHealth = GpuHealth()
     links: Mapping[str, str] = NO_LINKS
-    """The link type to each other GPU, by ID: NV, PIX, PXB, PHB, NODE or SYS."""
+    """The type of link to each of the other GPUs, keyed by GPU ID: NV, PIX, PXB, PHB, NODE or SYS."""
 
 
 def devices_of(gpus: Iterable[Gpu]) -> list[Device]:

@@ -365,7 +365,7 @@ class Handover:
             async for line in _lines(reader):
                 await self._receive(connection, line)
         except OSError as error:  # the job repeats its response after it reconnects
-            log.warning("cannot store a job's response; repeating the request", error=str(error))
+            log.warning("cannot store a job's response; retrying the request", error=str(error))
             await anyio.sleep(RETRY_SECONDS)
         except asyncio.CancelledError:  # agent shutdown; Python 3.11 would print a traceback per connection
             return

@@ -73,7 +73,7 @@ def why(
     context: typer.Context,
     what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME or KIND/NAME")],
 ) -> int:
-    """Explain the current state of a resource. Every suggestion has been checked by the placer."""
+    """Explain the current state of a resource. Every suggestion has been checked by the scheduler."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
     for index, target in enumerate(named_targets(what, session.kind)):

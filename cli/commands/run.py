@@ -51,7 +51,9 @@ def run(
     image: Annotated[
         str, typer.Option(metavar="IMAGE", help="container image to run in; without COMMAND, runs its default command")
     ] = "",
-    pool: Annotated[str, typer.Option(metavar="POOL", help="pool to run in [default: the only pool, or default]")] = "",
+    pool: Annotated[
+        str, typer.Option(metavar="POOL", help='pool to run in [default: the only pool, else "default"]')
+    ] = "",
     node: Annotated[str, typer.Option(metavar="NODE", help="run only on this node")] = "",
     cpu: Annotated[float, typer.Option(metavar="VCPU", help="vCPU that the command needs")] = 0.5,
     memory: Annotated[int, typer.Option(metavar="MIB", min=0, help="memory that the command needs, in MiB")] = 0,

@@ -130,8 +130,7 @@ class RequireUnconsumed:
 class TakeSlot:
     """Acquire a move slot for a job or, if no limit is given, only add the job to the queue for a slot.
 
-    `most` is the limit on concurrent moves in the pool. The decision is rejected if the limit has been reached, or if
-    the bundle's other replica is moving.
+    `most` is the limit on concurrent moves in the pool. The decision is rejected if the limit has been reached.
     """
 
     slot: MoveSlot

@@ -175,7 +175,7 @@ def _grace_warning(seen: ObservedJob, terms: DrainContext) -> str:
     grace = 0.0 if seen.job is None else float(seen.job.spec.stop_grace_seconds)
     if grace <= terms.timeout_seconds:
         return ""
-    lasts = f"longer than the drain, which ends after {format_duration(terms.timeout_seconds)}"
+    lasts = f"longer than the drain timeout of {format_duration(terms.timeout_seconds)}"
     return f"may take {format_duration(grace)} to stop (stopGraceSeconds), {lasts}"
 
 

@@ -83,4 +83,5 @@ def _log(tx: Tx) -> Iterator[Finding]:
     )
     for row in tx.execute(differing):
         where = str(Ref(row.kind, row.name, row.project))
-        yield Finding("log", where, f"has version {row.resource_version}, but its newest change is {row.revision}")
+        problem = f"has version {row.resource_version}, but its latest change has revision {row.revision}"
+        yield Finding("log", where, problem)

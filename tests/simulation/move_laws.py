@@ -114,8 +114,10 @@ class MoveLaws:
     def leftovers(self, tx: Tx) -> Iterator[str]:
         """Report anything that moves have left behind after the fleet has settled."""
         for job in self._world.watcher.jobs.values():
-            if job.status.move is not None:
-                yield f"{job.ref} is still moving: {job.status.move.phase} of migration/{job.status.move.migration}"
+            move = job.status.move
+            awaits_start = job.status.phase == "starting"  # other laws check whether the job should have started
+            if move is not None and not (move.phase == "pending" and awaits_start):
+                yield f"{job.ref} is still moving: {move.phase} of migration/{move.migration}"
         for agent in self._world.nodes:
             for process in agent.machine.processes.values():
                 if process.facts.state == "prepared":

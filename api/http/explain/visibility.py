@@ -26,7 +26,7 @@ def for_limited_caller(report: Report) -> Report:
 
 
 def visible_row(row: Row) -> Row:
-    """Reduce a row about a fleet-wide resource, such as a drain, to its name, since its details cover other projects.
+    """Show only the name of a fleet-wide resource such as a drain, since its details can reveal other projects.
 
     A drain's entry for the caller's own job is left intact.
     """

@@ -68,7 +68,7 @@ def _disadvantage(best: Mapping[str, float], other: Mapping[str, float]) -> str:
     """Describe the first ranking criterion on which the two nodes differ, since it decided the outcome."""
     for level, value in best.items():
         if other.get(level) != value:
-            return f"{level.replace('_', ' ')} {other.get(level, 0):g} vs. {value:g}"
+            return f"{level.replace('_', ' ')} {other.get(level, 0):.4g} vs. {value:.4g}"
     return "tied, but sorts later by name"
 
 

@@ -185,5 +185,5 @@ def _next_opening(windows: Sequence[Window], now: float) -> float | None:
 
 
 def _is_open(window: Window, now: float) -> bool:
-    """Return True if the window last opened less than its duration ago."""
+    """Return True if the maintenance window is open now."""
     return next_time(window.cron, window.time_zone, now - window.duration_seconds) <= now

@@ -42,7 +42,7 @@ def test_a_corrupt_row_is_detected(whole: Store) -> None:
 
 def test_a_row_that_differs_from_its_newest_change_is_detected(whole: Store) -> None:
     whole.write(lambda tx: tx.write(update(rows).values(resource_version=99)))
-    assert findings(whole) == [("log", "pool/p", "has version 99, but its newest change is 1")]
+    assert findings(whole) == [("log", "pool/p", "has version 99, but its latest change has revision 1")]
 
 
 def test_a_compacted_log_has_no_findings(whole: Store) -> None:
