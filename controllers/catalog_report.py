@@ -60,7 +60,9 @@ def problems_of(tier: Tier, catalog: TierCatalog) -> tuple[str, ...]:
         "types": "using the last known types" if has_types else without_types,
         "zones": "launches may be attempted in zones that do not offer the type",
         "prices": "using the last known prices" if has_prices else "only types with a declared price are launched",
-        "subnets": "using the last known zones" if has_zones else "launches continue, but cannot choose a zone",
+        "subnets": "using the last known zones"
+        if has_zones
+        else "instances can still be launched, but not in a specific zone",
         "image": "using the last known image" if catalog.image else without_image,
     }
     errors = (

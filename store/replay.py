@@ -31,7 +31,7 @@ REVISION_COLUMNS = {
     tables.applied.name: "",
     tables.generations.name: "",
 }
-"""The tables whose rows can be replayed. Each change to them adds a revision for its resource, except in `applied`."""
+"""The tables whose rows can be replayed. Changing a row adds a revision to its resource, except in `applied`."""
 MAX_OUTDATED = 500
 """If more resources than this have changed since a rehearsal, it is repeated so as not to hold up the writer."""
 MAX_REHEARSALS = 5

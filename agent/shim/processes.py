@@ -29,7 +29,7 @@ class ProcessStat(NamedTuple):
 
 
 def boottime() -> float:
-    """Return the seconds since boot, including time spent suspended, which must count toward a fence."""
+    """Return the seconds since boot, including time spent suspended, which must count toward the fencing timeout."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 

@@ -112,7 +112,7 @@ def drain(
 def evict(
     context: typer.Context,
     names: Names,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason for the audit log")],
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason to record in the audit log")],
     yes: Annotated[
         bool, typer.Option("--yes", help="skip the confirmation prompt; required without a terminal")
     ] = False,

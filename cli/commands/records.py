@@ -26,7 +26,7 @@ from rmctl.resources.records.messages import shortened
 effects_app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
 runs_app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
 Run = Annotated[str, typer.Argument(metavar="RUN", help="run ID, or a unique prefix of it")]
-Reason = Annotated[str, typer.Option("--reason", help="reason for the audit log")]
+Reason = Annotated[str, typer.Option("--reason", help="reason to record in the audit log")]
 
 
 def show_records(session: Session, args: Sequence[str], output_format: str, *, all_projects: bool = False) -> int:

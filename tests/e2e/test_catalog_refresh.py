@@ -214,7 +214,7 @@ def test_a_pool_without_catalog_permissions_still_launches_and_reports_the_error
     assert [(node.spec.subnet, node.spec.zone) for node in server.launched()] == [("subnet-1", None)]
     assert server.condition(POOL, "CatalogDegraded", "LookupFailed") == (
         "tier cloud: ec2:DescribeSubnets: UnauthorizedOperation: You are not authorized to perform this operation; "
-        "launches continue, but cannot choose a zone"
+        "instances can still be launched, but not in a specific zone"
     )
 
 

@@ -180,7 +180,7 @@ def rejection_reason(world, request, node, scope=ALL):  # noqa: C901  mirrors th
             named = wanted if value == "*" else f"{wanted}={value}"
             return f"lacks label {named}".replace("label rmctl/cap.", "capability ")
     needed = request.room or request.amounts
-    for at, (name, unit) in enumerate((("vcpu", 1000), ("cores", 1), ("MiB of memory", 1))):
+    for at, (name, unit) in enumerate((("vCPU", 1000), ("cores", 1), ("MiB of memory", 1))):
         free = effective_capacity(world, request, node, at, scope) - used(world, request, node, at, scope)
         if needed[at] > 0 and needed[at] > free:
             short = float(Fraction(max(0, free), unit))

@@ -44,8 +44,8 @@ class NodePresenter(Presenter[Node]):
         causes: dict[str, list[str | None]] = {}
         for block in status.no_schedule:
             causes.setdefault(block.reason.lower(), []).append(spec.cordon_reason if block.by == "spec" else block.by)
-        if spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS:
-            causes.pop("unreachable", None)  # the message already says that its agent has not connected
+        if self.ready.reason == "Silent" or (spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS):
+            causes.pop("unreachable", None)  # the message already says that its agent is not connected
         blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
         # A redacted node has neither a message nor a list of jobs.
         state = self._usage() if self.ready.reason == "Connected" and self.ready.message else self.ready.message

@@ -55,7 +55,7 @@ def delete(
     uid: Annotated[str, typer.Option(metavar="UID", help="delete only if the UID matches")] = "",
     force: Annotated[bool, typer.Option("--force", help="delete immediately and ignore finalizers")] = False,
     reason: Annotated[
-        str, typer.Option("--reason", metavar="TEXT", help="reason for the audit log; required with --force")
+        str, typer.Option("--reason", metavar="TEXT", help="reason to record in the audit log; required with --force")
     ] = "",
 ) -> int:
     """Stop the resources' jobs and delete the resources. Exits 3 if a named resource does not exist, 7 on timeout."""

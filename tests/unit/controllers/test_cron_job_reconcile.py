@@ -168,7 +168,7 @@ def test_an_unschedulable_run_is_skipped_at_its_start_deadline() -> None:
     harness.now = MIDNIGHT + 4 * HOUR
     ((type_, why),) = run_events(harness.run())
     assert (type_, runs(harness)) == ("RunSkipped", [(3, "missed")])
-    assert "vcpu" in why
+    assert "vCPU" in why
     assert status(harness) == ("False", "RunMissed")
 
 

@@ -65,7 +65,7 @@ def test_a_node_that_shrank_has_nothing_free() -> None:
     assert env.condition_tuple("Schedulable") == (
         "False",
         "Overclaimed",
-        "has less capacity than its jobs claim: 6 of 4 vCPU",
+        "has less capacity than its jobs claim: 6 of 4 vcpu",
     )
 
 

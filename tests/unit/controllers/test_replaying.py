@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import Replay, replay
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.placement import wording
+from rmctl.placement.explain.trace import summary
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.job import Job, JobStatus
@@ -127,9 +128,10 @@ def test_replay_under_different_plugins_or_weights_is_inconclusive(store: Store)
 def test_replay_ignores_the_wording_of_other_releases_only(
     store: Store, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, version: str, equal: bool
 ) -> None:
+    other_wording = {"sentence": "no node is big enough", "refused": {"is too small": 2}}
     with monkeypatch.context() as recording:
         recording.setattr(placement, "VERSION", version)
-        recording.setattr(wording, "format_milli", lambda number: f"{number} thousandths of a")
+        recording.setattr(placement, "summary", lambda *args: replace(summary(*args), **other_wording))
         number = decided(store, fleet, requiredCapacity=9)
     result = replayed(store, fleet, number)
     assert result.decided["refused"] != result.replayed["refused"]

@@ -94,7 +94,7 @@ def test_a_registered_node_is_in_the_fixed_tier_of_its_pool(tmp_path: Path) -> N
 
 def test_a_document_that_fails_validation_still_gets_a_row() -> None:
     job = a_running_job("x/primary/y", "node-a", 7, fieldOfAnotherRelease=1)
-    assert summarize(job, now=NOW) == ("True", "Running", "-", "runs on node-a")
+    assert summarize(job, now=NOW) == ("True", "Running", "-", "is running on node-a")
 
 
 @pytest.mark.parametrize(
