@@ -188,7 +188,10 @@ class ReconcileLoop:
         return max(min(due, timer - now), self._paused_until - now)
 
     def _reconcile(self, tx: Tx, claim: QueueClaim, fields: LogFields) -> str:
-        """Reconcile one key and return the outcome. After the last attempt, the decision reports the shortage."""
+        """Reconcile one key and return the outcome.
+
+        If every attempt fails for lack of capacity, a final decision reports the shortage.
+        """
         controller = self._controllers.get(claim.ref.kind)
         excluded: dict[str, str] = {}
         attempts = self._domain.max_attempts

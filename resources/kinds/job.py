@@ -75,7 +75,7 @@ class JobSpec(Work, Spec):
     separate_from: Names = ()
     """All jobs in the replica that must not share this job's node, regardless of which entry declares the rule."""
     exclusive: Bool = False
-    """The entry's `exclusive`."""
+    """The value of the entry's `exclusive` field."""
     single_use: Bool = False
     """The entry's `singleUse`."""
     run_to_completion: Bool = False
