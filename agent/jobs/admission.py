@@ -40,7 +40,7 @@ def admit(
     if request.image and not has_engine:
         raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
     for unit, requested, total, used in (
-        ("vcpu", request.capacity_milli, node.capacity_milli, sum(other.capacity_milli for other in alive)),
+        ("vCPU", request.capacity_milli, node.capacity_milli, sum(other.capacity_milli for other in alive)),
         ("cores", request.cores * 1000, node.cores * 1000, sum(other.cores for other in alive) * 1000),
         ("MiB", request.memory_mib * 1000, node.memory_mib * 1000, sum(other.memory_mib for other in alive) * 1000),
     ):

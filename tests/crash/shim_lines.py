@@ -63,5 +63,5 @@ def startup_code(counter: str, kill_at: int) -> str:
     return (
         "import rmctl.agent.jobs.launch as launching\n"
         f"code = launching.CODE.replace({begin!r}, {arming!r})\n"
-        "launching.INTERPRETER = tuple(code if word == launching.CODE else word for word in launching.INTERPRETER)\n"
+        "launching.SHIM_COMMAND = tuple(code if word == launching.CODE else word for word in launching.SHIM_COMMAND)\n"
     )
