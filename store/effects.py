@@ -306,8 +306,6 @@ def record_result(tx: Tx, claim: EffectClaim, result: ApplyResult | Observation)
             values |= {"code": code} if code else {}
         case Absent():
             values = {"state": "pending", "available_at": tx.now}
-    if "available_at" in values and _was_withdrawn_during(tx, claim):
-        values["available_at"] = tx.now  # the owner is waiting for the withdrawal, not for a retry
     stored = _finish(tx, claim, values)
     tx.notify(EffectFinished(stored.kind, stored.state, stored.code or ""))
     if not stored.final:
@@ -325,6 +323,8 @@ def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
 
     Nothing else writes to a claimed effect, except that `withdraw` may mark it as cancelled.
     """
+    if "available_at" in values and _was_withdrawn_during(tx, claim):
+        values = values | {"available_at": tx.now}  # the owner is waiting for the withdrawal, not for a retry
     guard = {
         "b_uid": claim.record.uid,
         "b_key": claim.record.key,
@@ -348,8 +348,8 @@ def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
 
 def release(tx: Tx, claim: EffectClaim, delay: float) -> None:
     """Release a claim without a result. The effect becomes due again after `delay` seconds."""
-    _finish(tx, claim, {"available_at": tx.now + delay})
-    tx.notify(EffectDue(claim.record.provider, tx.now + delay))
+    released = _finish(tx, claim, {"available_at": tx.now + delay})
+    tx.notify(EffectDue(released.provider, released.available_at))
 
 
 def withdraw(tx: Tx, uid: str, key: str) -> None:

@@ -188,3 +188,13 @@ def test_an_effect_withdrawn_during_an_attempt_skips_the_retry_delay(
     assert second.record.cancelled
     store.write(lambda tx: effects.record_result(tx, second, result))
     assert claim(store, clock) == []
+
+
+def test_an_effect_withdrawn_during_a_failed_observation_skips_the_retry_delay(
+    store: Store, owner: Resource, clock: FakeClock
+) -> None:
+    record(store, owner)
+    (first,) = claim(store, clock)
+    store.write(lambda tx: effects.withdraw(tx, owner.uid, START.key))
+    store.write(lambda tx: effects.release(tx, first, 60.0))
+    assert [again.record.cancelled for again in claim(store, clock)] == [True]
