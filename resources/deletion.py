@@ -1,9 +1,10 @@
-"""Status messages for resources that are being deleted."""
+"""Status messages for resources that are being deleted, and the size limit of a batch deletion."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+MAX_DELETIONS_PER_REQUEST = 1000
 DELETING_PREFIX = "is being deleted"
 CAUSES = frozenset(
     {"Deleting", "ReconcileFailed", "NoDefinition", "DefinitionUnusable", "EffectUnknown", "EffectDeferred"}

@@ -42,6 +42,7 @@ from rmctl.api.http.pages.routes import Pages, error_page
 from rmctl.api.http.pages.session import is_page
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.batch import BatchRoutes
+from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.logs import LogRoutes
 from rmctl.api.http.resources.planning import PlanRoutes
@@ -92,6 +93,7 @@ def build(services: Services) -> Starlette:
         *metrics.routes(),
         *records.routes(),
         *BatchRoutes(services, threads).routes(),
+        *BatchDeleteRoutes(services, threads).routes(),
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),

@@ -7,6 +7,7 @@ from rmctl.cli.client.targets import ALL_PROJECTS, Target
 
 ROOT = "/apis/rmctl/v1"
 BATCH = f"{ROOT}/batch"
+BATCH_DELETE = f"{ROOT}/batch/delete"
 PLAN = f"{ROOT}/plan"
 UNDO = f"{ROOT}/undo"
 EVENTS = f"{ROOT}/events"

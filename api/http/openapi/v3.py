@@ -17,8 +17,11 @@ from rmctl.api.http.openapi.schemas import (
     to_openapi_3,
     unknown_schemas,
 )
+from rmctl.api.http.resources.batch_delete import PRECONDITIONS
 from rmctl.api.http.resources.patches import MEDIA
+from rmctl.api.http.resources.resource_list import REF_KEYS
 from rmctl.resources.canonical_json import Document, canonical, without
+from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 from rmctl.resources.kind import Kind, KindSchema
 from rmctl.resources.registry import BUILT_IN, all_kinds
 
@@ -65,6 +68,7 @@ def _document(kinds: tuple[Kind, ...], shapes: tuple[KindSchema, ...]) -> Docume
         }
         if kind.namespaced:
             paths[f"/apis/rmctl/v1/{kind.plural}"] = {"get": _operation(kind, "listAll")}
+    paths["/apis/rmctl/v1/batch/delete"] = {"post": _batch_delete()}
     return {
         "openapi": "3.0.0",
         "info": {"title": "rmctl", "version": "v1"},
@@ -99,6 +103,21 @@ def _operation(kind: Kind, verb: str, *, body: bool = False) -> Document:
         media = MEDIA if verb == "patch" else ("application/json",)
         operation["requestBody"] = {"content": _content(kind, media), "required": True}
     return operation
+
+
+def _batch_delete() -> Document:
+    fields = {name: {"type": "string"} for name in (*REF_KEYS, *PRECONDITIONS)}
+    entry = {"type": "object", "required": ["kind", "name"], "properties": fields}
+    entries = {"type": "array", "minItems": 1, "maxItems": MAX_DELETIONS_PER_REQUEST, "items": entry}
+    properties = {"resources": entries, "dryRun": {"type": "boolean"}}
+    body = {"type": "object", "required": ["resources"], "properties": properties}
+    return {
+        "operationId": "deleteBatch",
+        "description": "Delete several resources in one transaction.",
+        "parameters": [_parameter("dryRun")],
+        "requestBody": {"content": {"application/json": {"schema": body}}, "required": True},
+        "responses": {"200": {"description": "The outcome for each resource, in request order."}},
+    }
 
 
 LIST_PARAMETERS = (

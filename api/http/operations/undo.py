@@ -12,12 +12,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages, projects
-from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
+from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, field_ownership, limits, writes
+from rmctl.api.http.resources import batch, field_ownership, limits, resource_list, writes
 from rmctl.api.http.resources.admission import copy_fleet, preview_admission
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.planning import plan_document
@@ -34,15 +34,13 @@ from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
-from rmctl.resources.registry import kind_named
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations, managed_fields, undo_guards
 from rmctl.store.specs.generations import Deleted, Generation
 
-KEYS = ("resources", "dryRun")
-ITEM_KEYS = ("kind", "name", "project", "to", "from")
+GENERATION_KEYS = ("to", "from")
 MAX_RESOURCES = 5000
 
 
@@ -140,44 +138,19 @@ def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
 
 def read_undo_requests(body: Any) -> tuple[list[UndoRequest], bool]:
     """Return (undo requests, dry-run flag). Raises a 400 problem if the body is invalid."""
-    _check_keys(body, KEYS, "")
-    items = body.get("resources")
-    if not isinstance(items, list) or not 0 < len(items) <= MAX_RESOURCES:
-        raise bad_request(f"resources: expected a list of 1 to {MAX_RESOURCES} objects")
-    dry_run = body.get("dryRun") or False
-    if not isinstance(dry_run, bool):
-        raise bad_request("dryRun: expected true or false")
-    requests = [_read_undo_request(item, f"resources[{index}]") for index, item in enumerate(items)]
+    entries, dry_run = resource_list.read(body, GENERATION_KEYS, MAX_RESOURCES)
+    requests = list(map(_read_undo_request, entries))
     if len({request.ref for request in requests}) < len(requests):
         raise bad_request("resources: must not contain duplicates")
     return requests, dry_run
 
 
-def _read_undo_request(item: Any, path: str) -> UndoRequest:
-    _check_keys(item, ITEM_KEYS, f"{path}: ")
-    for key in ("kind", "name"):
-        if not isinstance(item.get(key), str) or not item[key]:
-            raise bad_request(f"{path}.{key}: expected a string")
-    kind = kind_named(item["kind"])
-    if kind is None:
-        raise bad_request(f'{path}.kind: unknown kind "{printable(item["kind"])}"')
-    project = item.get("project") or DEFAULT_PROJECT
-    if not isinstance(project, str):
-        raise bad_request(f"{path}.project: expected a string")
-    for key in ("to", "from"):
-        number = item.get(key)
+def _read_undo_request(entry: resource_list.Entry) -> UndoRequest:
+    for key in GENERATION_KEYS:
+        number = entry.fields.get(key)
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number < 1):
-            raise bad_request(f"{path}.{key}: expected a generation number (a positive integer)")
-    ref = Ref(kind.name, printable(item["name"]), project if kind.namespaced else "")
-    return UndoRequest(ref, item.get("to"), item.get("from"))
-
-
-def _check_keys(body: Any, allowed: Sequence[str], path: str) -> None:
-    if not isinstance(body, dict):
-        raise bad_request(f"{path}expected an object with {', '.join(allowed)}")
-    unknown = next((key for key in body if key not in allowed), None)
-    if unknown is not None:
-        raise bad_request(f"{path}unknown field {printable(unknown)}; expected {', '.join(allowed)}")
+            raise bad_request(f"{entry.path}.{key}: expected a generation number (a positive integer)")
+    return UndoRequest(entry.ref, entry.fields.get("to"), entry.fields.get("from"))
 
 
 def undo_all(

@@ -15,8 +15,8 @@ from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import deletions, limits, lists, patches, tables, watches, writes
-from rmctl.api.http.resources.references import References, warn_of_lost_volumes
+from rmctl.api.http.resources import limits, lists, patches, tables, watches, writes
+from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
@@ -201,13 +201,10 @@ class ResourceRoutes(RouteGroup):
         def delete_and_audit(tx: Tx) -> tuple[Document, Warnings]:
             if orphan:
                 writes.reject_orphaning(tx, ref)
-            before, after = writes.delete(tx, ref, uid=preconditions.get("uid"), resource_version=version)
-            if not before.deleting:
-                audit.record_write(tx, caller, before, "deleted")
-            in_use = deletions.warn_of_template_users(tx, before, caller)
-            if after is None:
-                return deletion_status(before), in_use
-            return show(tx, after), (*pause_warnings(tx), *warn_of_lost_volumes(tx, after), *in_use)
+            deleted = writes.delete(tx, ref, caller, uid=preconditions.get("uid"), resource_version=version)
+            if deleted.after is None:
+                return deletion_status(deleted.before), deleted.warnings
+            return show(tx, deleted.after), (*pause_warnings(tx), *deleted.warnings)
 
         document, warnings = await self._threads.write(delete_and_audit, dry_run=dry_run)
         return messages.json_response(document, warnings=warnings)

@@ -8,7 +8,7 @@ from dataclasses import replace as replace_with
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-from rmctl.api.http import projects
+from rmctl.api.http import audit, projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
     Cause,
@@ -28,8 +28,10 @@ from rmctl.api.http.resources.references import (
     References,
     interrupted_jobs,
     stopped_jobs,
+    warn_of_lost_volumes,
     warn_of_unshared_volumes,
 )
+from rmctl.api.http.services import Caller
 from rmctl.controllers import admission
 from rmctl.controllers.admission import Lookups
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
@@ -77,6 +79,14 @@ class WriteResult:
 
     def with_warnings(self, warnings: Iterable[str]) -> WriteResult:
         return replace_with(self, warnings=(*self.warnings, *warnings))
+
+
+class Deletion(NamedTuple):
+    """A resource before and after its deletion was requested. `after` is None if it was removed immediately."""
+
+    before: AnyResource
+    after: AnyResource | None
+    warnings: tuple[str, ...]
 
 
 class _ValidatedSpec(NamedTuple):
@@ -231,17 +241,18 @@ def restore(
 
 
 def delete(
-    tx: Tx, ref: Ref, *, uid: str | None = None, resource_version: int | None = None
-) -> tuple[AnyResource, AnyResource | None]:
-    """Request a resource's deletion. This is idempotent. Raises Problem.
-
-    Returns the resource before and after the call. The latter is None if it was removed immediately.
-    """
+    tx: Tx, ref: Ref, caller: Caller, *, uid: str | None = None, resource_version: int | None = None
+) -> Deletion:
+    """Request and audit a resource's deletion. This is idempotent. Raises Problem before writing anything."""
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
         raise stale(ref, resource_version, live.resource_version)
     rules.check_deletion(tx, live)
-    return live, resources.request_deletion(tx, live)
+    after = resources.request_deletion(tx, live)
+    if not live.deleting:
+        audit.record_write(tx, caller, live, "deleted")
+    lost_volumes = () if after is None else warn_of_lost_volumes(tx, after)
+    return Deletion(live, after, (*lost_volumes, *deletions.warn_of_template_users(tx, live, caller)))
 
 
 def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, request_deletions
 from rmctl.cli.client.fetching import select_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
@@ -19,8 +20,6 @@ from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info
-
-NOT_FOUND, CONFLICT = 404, 409
 
 
 def delete(
@@ -129,25 +128,13 @@ def _request_deletion(
 
     Any other error is raised.
     """
-    body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1"}
-    if uid:
-        body["preconditions"] = {"uid": uid}
-    if dry_run:
-        body["dryRun"] = ["All"]
-    accepted, missing, in_use = [], [], []
-    for target in targets:
-        try:
-            session.client.send("DELETE", paths.item(target, target.project or session.project), body)
-        except ApiStatusError as error:
-            if error.code == CONFLICT:
-                in_use.append((target, error))
-            elif error.code == NOT_FOUND:
-                missing.append(error)
-            else:
-                raise
-        else:
-            accepted.append(target)
-    return accepted, missing, in_use
+    results = list(zip(targets, request_deletions(session, targets, uid, dry_run=dry_run), strict=True))
+    errors = [(target, error) for target, error in results if error is not None]
+    return (
+        [target for target, error in results if error is None],
+        [error for _, error in errors if error.code == NOT_FOUND],
+        [(target, error) for target, error in errors if error.code == CONFLICT],
+    )
 
 
 def _force_delete(session: Session, targets: Sequence[Target], uid: str, reason: str, output_format: str) -> int:

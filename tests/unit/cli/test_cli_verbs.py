@@ -496,6 +496,14 @@ def test_delete_continues_past_a_missing_resource_and_exits_with_3(api: FakeApi,
     assert rmctl("delete", "pool", "a", "--ignore-not-found").code == 0
 
 
+def test_delete_sends_single_requests_to_a_server_without_batch_deletion(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on("POST batch/delete", status(405, "MethodNotAllowed", "method not allowed for this path"))
+    for name in "ab":
+        api.on(f"DELETE pools/{name}", Response({}))
+    assert rmctl("delete", "pool", "a", "b", "--no-wait", "-o", "name") == CliResult(0, "pool/a\npool/b\n", "")
+    assert [request.method for request in api.requests] == ["POST", "DELETE", "DELETE"]
+
+
 @pytest.mark.req("B91")
 def test_a_uid_is_a_precondition(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("DELETE pools/a", status(409, "Conflict", 'pool "a": has been deleted and recreated (have uid x, now y)'))

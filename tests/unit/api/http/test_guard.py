@@ -114,6 +114,7 @@ DRY_RUNS = {
         for method, body in (("PUT", a_document(name="web")), ("PATCH", {"spec": {"priority": 1}}), ("DELETE", {}))
     },
     ("POST", f"{API}/batch"): (f"{API}/batch", {"documents": [WEB]}),
+    ("POST", f"{API}/batch/delete"): (f"{API}/batch/delete", {"resources": [{"kind": "bundle", "name": "web"}]}),
     ("POST", f"{API}/plan"): (f"{API}/plan", {"documents": [WEB]}),
     ("POST", f"{API}/undo"): (f"{API}/undo", {"resources": [{"kind": "bundle", "name": "gone", "project": "blog"}]}),
     ("POST", f"{API}/nodes/drain"): (f"{API}/nodes/drain", {"nodes": ["n1"]}),

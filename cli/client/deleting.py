@@ -1,0 +1,60 @@
+"""Requests the deletion of resources, in batches if the server supports them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.http import error_from_status
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import ApiStatusError
+from rmctl.cli.output.terminal import warn
+from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
+
+NOT_FOUND, METHOD_NOT_ALLOWED, CONFLICT = 404, 405, 409
+
+
+def request_deletions(
+    session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool
+) -> list[ApiStatusError | None]:
+    """Return None for each target whose deletion was accepted, or else its not-found or conflict error.
+
+    Any other error is raised. `uid` is a precondition, and requires a single target.
+    """
+    results: list[ApiStatusError | None] = []
+    try:
+        while len(targets) - len(results) > 1:
+            batch = targets[len(results) : len(results) + MAX_DELETIONS_PER_REQUEST]
+            results += _delete_batch(session, batch, dry_run=dry_run)
+    except ApiStatusError as error:
+        if error.code not in (NOT_FOUND, METHOD_NOT_ALLOWED):  # older servers do not have the route
+            raise
+    return results + [_delete_one(session, target, uid, dry_run=dry_run) for target in targets[len(results) :]]
+
+
+def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[ApiStatusError | None]:
+    entries = [
+        {"kind": target.kind.name, "name": target.name, "project": target.project or session.project}
+        for target in targets
+    ]
+    items = session.client.send("POST", paths.BATCH_DELETE, {"resources": entries, "dryRun": dry_run})["items"]
+    for text in dict.fromkeys(text for item in items for text in item.get("warnings", ())):
+        warn(text)
+    return [error_from_status(item["error"]["code"], item["error"]) if "error" in item else None for item in items]
+
+
+def _delete_one(session: Session, target: Target, uid: str, *, dry_run: bool) -> ApiStatusError | None:
+    body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1"}
+    if uid:
+        body["preconditions"] = {"uid": uid}
+    if dry_run:
+        body["dryRun"] = ["All"]
+    try:
+        session.client.send("DELETE", paths.item(target, target.project or session.project), body)
+    except ApiStatusError as error:
+        if error.code not in (NOT_FOUND, CONFLICT):
+            raise
+        return error
+    return None
