@@ -62,6 +62,8 @@ class Up(_message.Message):
     LOG_TAIL_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    TASK_OUTPUTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     @_builtins.property
@@ -74,6 +76,10 @@ class Up(_message.Message):
     def notice(self) -> Global___Notice: ...
     @_builtins.property
     def result(self) -> Global___Result: ...
+    @_builtins.property
+    def progress(self) -> Global___SlotProgress: ...
+    @_builtins.property
+    def task_outputs(self) -> Global___TaskOutputs: ...
     def __init__(
         self,
         *,
@@ -83,12 +89,14 @@ class Up(_message.Message):
         log_tail: Global___LogTail | None = ...,
         notice: Global___Notice | None = ...,
         result: Global___Result | None = ...,
+        progress: Global___SlotProgress | None = ...,
+        task_outputs: Global___TaskOutputs | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "log_tail", b"log_tail", "message", b"message", "notice", b"notice", "report", b"report", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "log_tail", b"log_tail", "message", b"message", "notice", b"notice", "progress", b"progress", "report", b"report", "result", b"result", "task_outputs", b"task_outputs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "log_tail", b"log_tail", "message", b"message", "notice", b"notice", "report", b"report", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "hello", b"hello", "log_tail", b"log_tail", "message", b"message", "notice", b"notice", "progress", b"progress", "report", b"report", "result", b"result", "task_outputs", b"task_outputs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "report", "log_tail", "notice", "result"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "report", "log_tail", "notice", "result", "progress", "task_outputs"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -553,6 +561,8 @@ class Instance(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     CPUS_FIELD_NUMBER: _builtins.int
     UNPINNED_REASON_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    CONSUMPTION_FIELD_NUMBER: _builtins.int
     job_uid: _builtins.str
     job: _builtins.str
     instance_id: _builtins.str
@@ -582,6 +592,14 @@ class Instance(_message.Message):
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def exit(self) -> Global___Exit: ...
+    @_builtins.property
+    def progress(self) -> Global___SlotProgress:
+        """Set for a slot, in a Hello and in the report of its exit."""
+
+    @_builtins.property
+    def consumption(self) -> Global___Consumption:
+        """Set once the instance has exited, if its shim measured it."""
+
     def __init__(
         self,
         *,
@@ -605,10 +623,12 @@ class Instance(_message.Message):
         image_digest: _builtins.str = ...,
         cpus: _builtins.str = ...,
         unpinned_reason: _builtins.str = ...,
+        progress: Global___SlotProgress | None = ...,
+        consumption: Global___Consumption | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "exit", b"exit", "handover", b"handover"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "consumption", b"consumption", "exit", b"exit", "handover", b"handover", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = _typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = _typing.Literal["_handover", b"_handover"]  # noqa: Y015
@@ -624,6 +644,7 @@ class Heartbeat(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     REMOVABLE_IMAGES_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     @_builtins.property
     def images(self) -> Global___Images:
@@ -637,6 +658,10 @@ class Heartbeat(_message.Message):
     def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
         """A batch of the jobs that have data on the node, as in Hello. The Ack lists those that were deleted."""
 
+    @_builtins.property
+    def usage(self) -> Global___Usage:
+        """Set in some heartbeats. Replaces the previous samples of all of the node's instances."""
+
     def __init__(
         self,
         *,
@@ -644,10 +669,11 @@ class Heartbeat(_message.Message):
         images: Global___Images | None = ...,
         removable_images: _abc.Iterable[_builtins.str] | None = ...,
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
+        usage: Global___Usage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1052,6 +1078,8 @@ class Command(_message.Message):
     FORGET_FIELD_NUMBER: _builtins.int
     READ_OUTPUT_FIELD_NUMBER: _builtins.int
     WRITE_FILES_FIELD_NUMBER: _builtins.int
+    START_SLOTS_FIELD_NUMBER: _builtins.int
+    RUN_TASKS_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1077,6 +1105,10 @@ class Command(_message.Message):
     def read_output(self) -> Global___ReadOutput: ...
     @_builtins.property
     def write_files(self) -> Global___WriteFiles: ...
+    @_builtins.property
+    def start_slots(self) -> Global___StartSlots: ...
+    @_builtins.property
+    def run_tasks(self) -> Global___RunTasks: ...
     def __init__(
         self,
         *,
@@ -1093,12 +1125,14 @@ class Command(_message.Message):
         forget: Global___Forget | None = ...,
         read_output: Global___ReadOutput | None = ...,
         write_files: Global___WriteFiles | None = ...,
+        start_slots: Global___StartSlots | None = ...,
+        run_tasks: Global___RunTasks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "exec", b"exec", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "exec", b"exec", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1256,6 +1290,7 @@ class Start(_message.Message):
     CONTAINER_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    TIME_LIMIT_SECONDS_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
@@ -1286,6 +1321,8 @@ class Start(_message.Message):
     """The scheduled time of a cron job's run, passed to the process as RM_RUN_TIME."""
     member: _builtins.int
     """The job's replica number, passed as RM_MEMBER. 0 means 1."""
+    time_limit_seconds: _builtins.float
+    """The instance is stopped this long after its process starts. 0 means no limit."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1347,10 +1384,11 @@ class Start(_message.Message):
         container: Global___Container | None = ...,
         files: _abc.Iterable[Global___File] | None = ...,
         member: _builtins.int = ...,
+        time_limit_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015
@@ -1617,6 +1655,7 @@ class ReadOutput(_message.Message):
     LAST_LINES_FIELD_NUMBER: _builtins.int
     LAST_BYTES_FIELD_NUMBER: _builtins.int
     TIMESTAMPS_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """If empty, the result lists the instances that have output on this node."""
     position: _builtins.str
@@ -1630,6 +1669,10 @@ class ReadOutput(_message.Message):
     """Prefix each line with the time at which it was written. Older agents ignore this field."""
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
+    @_builtins.property
+    def task(self) -> Global___TaskLog:
+        """Read only the output of one task of the slot."""
+
     def __init__(
         self,
         *,
@@ -1640,10 +1683,11 @@ class ReadOutput(_message.Message):
         last_lines: _builtins.int | None = ...,
         last_bytes: _builtins.int | None = ...,
         timestamps: _builtins.bool = ...,
+        task: Global___TaskLog | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "last_bytes", b"last_bytes", "last_lines", b"last_lines"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since", "timestamps", b"timestamps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since", "task", b"task", "timestamps", b"timestamps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_bytes: _TypeAlias = _typing.Literal["last_bytes"]  # noqa: Y015
     _WhichOneofArgType__last_bytes: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes"]  # noqa: Y015
@@ -1819,3 +1863,492 @@ class Ack(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Ack: _TypeAlias = Ack  # noqa: Y015
+
+@_typing.final
+class StartSlots(_message.Message):
+    """---- arrays ----
+
+    A slot is an instance that runs an array's tasks serially. It never restarts, and has at most one open batch: the
+    server sends the next batch only after it has stored every result of the previous one.
+
+    Start slots of one job. Each slot is journaled separately, so a resend starts only those that are missing. A slot that
+    is rejected is reported as exited. The result is DEFERRED if any slot has to wait, and APPLIED otherwise.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def start(self) -> Global___Start:
+        """The fields that Slot repeats are ignored. References to `task.index` and to parameters in `command` and `env` are
+        resolved per task, and the time limit applies per task.
+        """
+
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Slot]: ...
+    def __init__(
+        self,
+        *,
+        start: Global___Start | None = ...,
+        slots: _abc.Iterable[Global___Slot] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slots", b"slots", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartSlots: _TypeAlias = StartSlots  # noqa: Y015
+
+@_typing.final
+class Slot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    INSTANCE_KEY_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    DEVICES_FIELD_NUMBER: _builtins.int
+    GPU_INDEX_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    instance_key: _builtins.str
+    attempt: _builtins.int
+    gpu_index: _builtins.int
+    @_builtins.property
+    def devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def batch(self) -> Global___TaskBatch:
+        """The first batch. If it is absent, the slot waits for RunTasks."""
+
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        instance_key: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        devices: _abc.Iterable[_builtins.str] | None = ...,
+        gpu_index: _builtins.int | None = ...,
+        batch: Global___TaskBatch | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "batch", b"batch", "gpu_index", b"gpu_index"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "batch", b"batch", "devices", b"devices", "gpu_index", b"gpu_index", "instance_id", b"instance_id", "instance_key", b"instance_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
+    _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu_index) -> _WhichOneofReturnType__gpu_index | None: ...
+
+Global___Slot: _TypeAlias = Slot  # noqa: Y015
+
+@_typing.final
+class RunTasks(_message.Message):
+    """Give slots of one job their next batch, or stop them. Slots that are not running are skipped. A batch is not journaled,
+    because a slot ignores a batch number that it has already seen.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotCommand]: ...
+    def __init__(
+        self,
+        *,
+        slots: _abc.Iterable[Global___SlotCommand] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunTasks: _TypeAlias = RunTasks  # noqa: Y015
+
+@_typing.final
+class SlotCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    GRACE_SECONDS_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    stop: _builtins.bool
+    """Stop the slot as Stop does, instead of giving it a batch."""
+    grace_seconds: _builtins.float
+    @_builtins.property
+    def batch(self) -> Global___TaskBatch: ...
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        batch: Global___TaskBatch | None = ...,
+        stop: _builtins.bool = ...,
+        grace_seconds: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "stop", b"stop"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
+    _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_seconds) -> _WhichOneofReturnType__grace_seconds | None: ...
+
+Global___SlotCommand: _TypeAlias = SlotCommand  # noqa: Y015
+
+@_typing.final
+class TaskBatch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    SEND_OUTPUTS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Starts at 1 for each slot, and increases."""
+    last: _builtins.bool
+    """The slot exits after this batch, which may be empty."""
+    send_outputs: _builtins.bool
+    """Send TaskOutputs for the tasks that fail."""
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        tasks: _abc.Iterable[Global___Task] | None = ...,
+        last: _builtins.bool = ...,
+        send_outputs: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "number", b"number", "send_outputs", b"send_outputs", "tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskBatch: _TypeAlias = TaskBatch  # noqa: Y015
+
+@_typing.final
+class Task(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ParametersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    PARAMETERS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    attempt: _builtins.int
+    @_builtins.property
+    def parameters(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """These override the parameters in Start."""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        parameters: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "index", b"index", "parameters", b"parameters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class SlotProgress(_message.Message):
+    """All results of a slot's latest batch so far. Sent when the batch ends, and when the slot returns tasks. It is not
+    acknowledged: a server that cannot store it closes the stream, and the next Hello repeats it.
+
+    Once the slot has exited, a task without a result was never started, unless `uncertain` is set.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_UID_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    UNCERTAIN_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
+    job_uid: _builtins.str
+    instance_id: _builtins.str
+    batch: _builtins.int
+    """The number of the latest batch that the slot has accepted, or 0 if there is none."""
+    uncertain: _builtins.bool
+    """The slot's record is incomplete, for example after a power loss, so any task without a result may have run."""
+    rejection: _builtins.str
+    """Set if the slot was never started: a code as in Result. The instance's `reason` has the detail."""
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskResult]: ...
+    def __init__(
+        self,
+        *,
+        job_uid: _builtins.str = ...,
+        instance_id: _builtins.str = ...,
+        batch: _builtins.int = ...,
+        results: _abc.Iterable[Global___TaskResult] | None = ...,
+        uncertain: _builtins.bool = ...,
+        rejection: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "instance_id", b"instance_id", "job_uid", b"job_uid", "rejection", b"rejection", "results", b"results", "uncertain", b"uncertain"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotProgress: _TypeAlias = SlotProgress  # noqa: Y015
+
+@_typing.final
+class TaskResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    RETURNED_FIELD_NUMBER: _builtins.int
+    EXIT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    RAN_SECONDS_FIELD_NUMBER: _builtins.int
+    LOG_BEGIN_FIELD_NUMBER: _builtins.int
+    LOG_END_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    attempt: _builtins.int
+    returned: _builtins.bool
+    """The slot has not started the task and never will. The remaining fields are not set."""
+    reason: _builtins.str
+    started_at: _builtins.float
+    ran_seconds: _builtins.float
+    log_begin: _builtins.int
+    """The task's output, as byte offsets into the slot's output."""
+    log_end: _builtins.int
+    @_builtins.property
+    def exit(self) -> Global___Exit: ...
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        returned: _builtins.bool = ...,
+        exit: Global___Exit | None = ...,
+        reason: _builtins.str = ...,
+        started_at: _builtins.float = ...,
+        ran_seconds: _builtins.float = ...,
+        log_begin: _builtins.int = ...,
+        log_end: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exit", b"exit"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "exit", b"exit", "index", b"index", "log_begin", b"log_begin", "log_end", b"log_end", "ran_seconds", b"ran_seconds", "reason", b"reason", "returned", b"returned", "started_at", b"started_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskResult: _TypeAlias = TaskResult  # noqa: Y015
+
+@_typing.final
+class TaskOutputs(_message.Message):
+    """The output tails of failed tasks. Sent before their results, and again after a reconnect while the batch is open."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_UID_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    job_uid: _builtins.str
+    instance_id: _builtins.str
+    @_builtins.property
+    def outputs(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]: ...
+    def __init__(
+        self,
+        *,
+        job_uid: _builtins.str = ...,
+        instance_id: _builtins.str = ...,
+        outputs: _abc.Iterable[Global___TaskOutput] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "job_uid", b"job_uid", "outputs", b"outputs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskOutputs: _TypeAlias = TaskOutputs  # noqa: Y015
+
+@_typing.final
+class TaskOutput(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    attempt: _builtins.int
+    data: _builtins.bytes
+    """At most 4 KiB."""
+    truncated: _builtins.bool
+    """Earlier output was omitted."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        data: _builtins.bytes = ...,
+        truncated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "data", b"data", "index", b"index", "truncated", b"truncated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskOutput: _TypeAlias = TaskOutput  # noqa: Y015
+
+@_typing.final
+class TaskLog(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BEGIN_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    attempt: _builtins.int
+    begin: _builtins.int
+    """The range from the task's result. If it is absent, the agent looks for the task in the slot's open batch."""
+    end: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        begin: _builtins.int | None = ...,
+        end: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_begin", b"_begin", "_end", b"_end", "begin", b"begin", "end", b"end"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_begin", b"_begin", "_end", b"_end", "attempt", b"attempt", "begin", b"begin", "end", b"end", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__begin: _TypeAlias = _typing.Literal["begin"]  # noqa: Y015
+    _WhichOneofArgType__begin: _TypeAlias = _typing.Literal["_begin", b"_begin"]  # noqa: Y015
+    _WhichOneofReturnType__end: _TypeAlias = _typing.Literal["end"]  # noqa: Y015
+    _WhichOneofArgType__end: _TypeAlias = _typing.Literal["_end", b"_end"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__begin) -> _WhichOneofReturnType__begin | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end) -> _WhichOneofReturnType__end | None: ...
+
+Global___TaskLog: _TypeAlias = TaskLog  # noqa: Y015
+
+@_typing.final
+class Usage(_message.Message):
+    """---- resource usage ----"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceUsage]: ...
+    def __init__(
+        self,
+        *,
+        instances: _abc.Iterable[Global___InstanceUsage] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Usage: _TypeAlias = Usage  # noqa: Y015
+
+@_typing.final
+class InstanceUsage(_message.Message):
+    """What a running instance is using, summed over its processes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    CPU_MILLI_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    CONSUMPTION_FIELD_NUMBER: _builtins.int
+    GPU_MILLI_FIELD_NUMBER: _builtins.int
+    GPU_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    cpu_milli: _builtins.int
+    """The average since the previous sample, in thousandths of a vCPU."""
+    memory_bytes: _builtins.int
+    gpu_milli: _builtins.int
+    """The utilization of the instance's GPUs, in thousandths of a GPU. Absent if the driver does not report it."""
+    gpu_memory_bytes: _builtins.int
+    @_builtins.property
+    def consumption(self) -> Global___Consumption: ...
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        cpu_milli: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+        consumption: Global___Consumption | None = ...,
+        gpu_milli: _builtins.int | None = ...,
+        gpu_memory_bytes: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes", "_gpu_milli", b"_gpu_milli", "consumption", b"consumption", "gpu_memory_bytes", b"gpu_memory_bytes", "gpu_milli", b"gpu_milli"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes", "_gpu_milli", b"_gpu_milli", "consumption", b"consumption", "cpu_milli", b"cpu_milli", "gpu_memory_bytes", b"gpu_memory_bytes", "gpu_milli", b"gpu_milli", "instance_id", b"instance_id", "memory_bytes", b"memory_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__gpu_memory_bytes: _TypeAlias = _typing.Literal["gpu_memory_bytes"]  # noqa: Y015
+    _WhichOneofArgType__gpu_memory_bytes: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__gpu_milli: _TypeAlias = _typing.Literal["gpu_milli"]  # noqa: Y015
+    _WhichOneofArgType__gpu_milli: _TypeAlias = _typing.Literal["_gpu_milli", b"_gpu_milli"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu_memory_bytes) -> _WhichOneofReturnType__gpu_memory_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu_milli) -> _WhichOneofReturnType__gpu_milli | None: ...
+
+Global___InstanceUsage: _TypeAlias = InstanceUsage  # noqa: Y015
+
+@_typing.final
+class Consumption(_message.Message):
+    """What an instance has used since it started."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CPU_SECONDS_FIELD_NUMBER: _builtins.int
+    PEAK_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    cpu_seconds: _builtins.float
+    peak_memory_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        cpu_seconds: _builtins.float = ...,
+        peak_memory_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_seconds", b"cpu_seconds", "peak_memory_bytes", b"peak_memory_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Consumption: _TypeAlias = Consumption  # noqa: Y015
