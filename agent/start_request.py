@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.translate import TOO_OLD_FOR_FILES, TOO_OLD_FOR_HANDOVER
+from rmctl.api.proto.translate import TOO_OLD_FOR_BATCH, TOO_OLD_FOR_FILES, TOO_OLD_FOR_HANDOVER
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.records.images import DIGEST, split_mode
@@ -89,6 +89,8 @@ class StartRequest:
     container: Container = Container()
     log_mib: int = DEFAULT_LOG_MIB
     """The amount of output that the node retains."""
+    time_limit_seconds: float = 0
+    """How long the process may run. 0 means no limit."""
 
     @property
     def key(self) -> JobKey:
@@ -103,7 +105,12 @@ class StartRequest:
 
     def to_document(self) -> Document:
         document = asdict(self)
-        unused = {"takes_over": False, "log_mib": DEFAULT_LOG_MIB, "container": asdict(Container())}
+        unused = {
+            "takes_over": False,
+            "log_mib": DEFAULT_LOG_MIB,
+            "container": asdict(Container()),
+            "time_limit_seconds": 0,
+        }
         for name, default in unused.items():
             if document[name] == default:
                 del document[name]  # version 0.1 agents cannot adopt a request with unknown fields
@@ -167,6 +174,7 @@ def from_wire(start: wire.Start) -> StartRequest:
             tuple(start.container.entrypoint),
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
+        time_limit_seconds=start.time_limit_seconds,
     )
     _validate(request)
     if start.run_as:
@@ -183,7 +191,7 @@ def _environment(start: wire.Start) -> dict[str, str]:
 
     Passing these as variables keeps the stored request free of fields that version 0.1 agents do not recognize.
     """
-    understood = {TOO_OLD_FOR_HANDOVER: start.takes_over, TOO_OLD_FOR_FILES: bool(start.files)}
+    understood = {TOO_OLD_FOR_HANDOVER: start.takes_over, TOO_OLD_FOR_FILES: bool(start.files), TOO_OLD_FOR_BATCH: True}
     env = {name: text for name, text in start.env.items() if not understood.get(name)}
     extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
     return env | {name: value for name, value in extra.items() if value}
@@ -215,6 +223,8 @@ def _validate(request: StartRequest) -> None:
         raise InvalidSpec("resource requests and the attempt number must not be negative")
     if not _is_valid_duration(request.stop_grace_seconds):
         raise InvalidSpec("stopGraceSeconds: expected a number of seconds from 0 to 86400")
+    if not (math.isfinite(request.time_limit_seconds) and request.time_limit_seconds >= 0):
+        raise InvalidSpec("timeLimitSeconds: expected a non-negative number of seconds")
     if request.on_disconnect not in ON_DISCONNECT:
         raise InvalidSpec(f'onDisconnect: "{request.on_disconnect}" is not one of {", ".join(ON_DISCONNECT)}')
 

@@ -33,7 +33,10 @@ JOB_NAME = "expected BUNDLE/JOB or BUNDLE/ROLE/JOB, where ROLE is primary or bac
 OUTPUT = '-o "{text}": must be one of {allowed}'
 NO_OUTPUT = '-o "{text}": this verb has no output formats'
 JSONPATH = "jsonpath: {problem}"
-FOR = '--for "{text}": must be one of Ready, create, delete, condition=TYPE[=STATUS], jsonpath=EXPRESSION[=VALUE]'
+FOR = (
+    '--for "{text}": must be one of Ready, completed, create, delete, condition=TYPE[=STATUS], '
+    "jsonpath=EXPRESSION[=VALUE]"
+)
 DRY_RUN = '--dry-run "{text}": must be one of client, server'
 
 UNREACHABLE = "cannot reach the server at {address}: {why}"

@@ -154,8 +154,8 @@ def is_serving(job: Job) -> bool:
 
 def is_running_to_completion(job: Job) -> bool:
     """Return True if the job runs to completion and may already have started."""
-    is_cron_run = job.spec.is_cron and job.status.schedule is not None
-    if not job.spec.run_to_completion and not is_cron_run:
+    was_service = job.spec.is_cron and job.status.schedule is None and not job.spec.run_to_completion
+    if not job.spec.runs_to_completion or was_service:
         return False
     return job.status.phase in ("starting", "running") and job.status.instance_id is not None
 

@@ -264,11 +264,7 @@ def _job(
     except Invalid as invalid:
         errors.extend(invalid.errors)
         return None
-    field_errors = [*_without_image(parsed), *_misplaced_files(parsed)]
-    if parsed.run_to_completion and parsed.restart_on == "always":
-        field_errors.append(
-            ("runToCompletion", "`true` cannot be combined with restartOn: always, which never completes")
-        )
+    field_errors = [*_without_image(parsed), *_misplaced_files(parsed), *_never_completing(parsed)]
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
     labels = {
         BUNDLE_LABEL: key.bundle,
@@ -307,6 +303,17 @@ def _without_image(spec: JobSpec) -> Iterator[tuple[str, str]]:
             yield "requirements.requiredHostPorts", f'"{mapped[0]}" maps a container port, which requires an image'
     elif mapped and spec.container is not None and spec.container.network == "host":
         yield "requirements.requiredHostPorts", f'"{mapped[0]}": ports cannot be mapped when container.network is host'
+
+
+def _never_completing(spec: JobSpec) -> Iterator[tuple[str, str]]:
+    """Report fields that declare finite work in a job that is restarted after every exit."""
+    if spec.restart_on != "always":
+        return
+    problem = "cannot be combined with restartOn: always, which never completes"
+    if spec.run_to_completion:
+        yield "runToCompletion", f"`true` {problem}"
+    if spec.time_limit_seconds is not None:
+        yield "timeLimitSeconds", problem
 
 
 def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:

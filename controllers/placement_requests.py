@@ -11,6 +11,7 @@ from rmctl.controllers.instance_types import is_declared
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import (
+    BATCH,
     CONTAINER,
     WHOLE,
     Amounts,
@@ -126,13 +127,24 @@ def request_for(
         devices=asks_of(spec),
         group_devices=tuple(ask for member in group for ask in asks_of(member.spec)) if first else (),
         start=now,
+        end=None if now is None else estimated_end(spec, now),
         service=spec.node_service,
         holders=frozenset({f"{ref.project}/{spec.bundle}", owner_of(ref)}),
     )
 
 
 def _drivers(*group: JobSpec) -> dict[str, str]:
-    return {driver_label(CONTAINER if spec.image else PROCESS): ANY_VALUE for spec in group}
+    labels = {driver_label(CONTAINER if spec.image else PROCESS): ANY_VALUE for spec in group}
+    return labels | {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
+
+
+def estimated_end(spec: JobSpec, now: float) -> float | None:
+    """Return when an instance that is placed now should have ended, or None if the job has no time limit.
+
+    A slow start, such as an image pull, makes the instance end later than this.
+    """
+    seconds = spec.max_run_seconds
+    return None if seconds is None else max(now, spec.start_date_time or now) + seconds
 
 
 def asks_of(spec: JobSpec) -> tuple[Ask, ...]:

@@ -47,10 +47,13 @@ class Claim(NamedTuple):
     """For a reservation's claim, the jobs that may use it: PROJECT/BUNDLE, or PROJECT/BUNDLE.ROLE.JOB for one job."""
     service: bool = False
     """True for a node service's claim, which does not make the node count as in use."""
+    estimated: bool = False
+    """True if `end` comes from the time limit of a job that is already placed. The job may run past it."""
 
     @property
     def timed(self) -> bool:
-        return self.start is not None or self.end is not None
+        """Whether the window matters to a request that starts immediately, which an estimated end does not."""
+        return (self.start is not None or self.end is not None) and not self.estimated
 
     def overlaps(self, start: float | None, end: float | None) -> bool:
         """Return True if the claim overlaps the window."""
@@ -96,7 +99,9 @@ class NodeView:
     free_units: tuple[int, ...] = field(init=False, repr=False, compare=False)
     """Each device's free units after subtracting all bookings, regardless of their time windows."""
     timed: bool = field(init=False, repr=False, compare=False)
-    """Whether any claim has a start or end time."""
+    """Whether any claim has a start or end time, other than an estimated end."""
+    ending: bool = field(init=False, repr=False, compare=False)
+    """Whether any claim has an estimated end."""
     seen: Any = field(init=False, repr=False, compare=False)
     """Cache for `over`: the most recent window and its result."""
     stamp: object = field(init=False, repr=False, compare=False)
@@ -108,7 +113,8 @@ class NodeView:
 
     def _count_claims(self) -> None:
         claims = [*self.claims.values(), *self.awaited()]
-        timed = any(claim.start is not None or claim.end is not None for claim in claims)
+        windows = [claim.estimated for claim in claims if claim.start is not None or claim.end is not None]
+        timed = not all(windows)
         used = Amounts(*map(sum, zip(NOTHING, *[claim.amounts for claim in claims], strict=True)))
         put = object.__setattr__
         put(self, "used", _peak_usage(claims, None, None) if timed else used)
@@ -117,6 +123,7 @@ class NodeView:
         put(self, "holders", frozenset(claim.owner for claim in claims if claim.exclusive))
         put(self, "free_units", () if self.board is None else _free(self.board, claims, None, None))
         put(self, "timed", timed)
+        put(self, "ending", any(windows))
         put(self, "seen", None)
 
     def awaited(self) -> tuple[Claim, ...]:
@@ -149,11 +156,11 @@ class NodeView:
     def over(self, request: Request) -> NodeView:
         """Return a view of the node that counts only the claims that overlap the request's time window.
 
-        If the request starts immediately, it also counts jobs that are still running after their reservation ended.
+        If the request starts immediately, it also counts jobs that are still running after the end of their claim.
         """
         if request.service and self.services:
             return self.without_awaited().over(request)
-        if not self.timed:
+        if not self.timed and (request.at_once or not self.ending):
             return self
         window = start, end, _ = (request.start, request.end, request.at_once)
         if self.seen is not None and self.seen[0] == window:
@@ -169,6 +176,7 @@ class NodeView:
             holders=frozenset(claim.owner for claim in overlapping if claim.exclusive),
             free_units=() if self.board is None else _free(self.board, overlapping, start, end),
             timed=False,
+            ending=False,
         )
         object.__setattr__(self, "seen", (window, view))
         return view
@@ -183,11 +191,11 @@ class NodeView:
 
     @property
     def odd(self) -> bool:
-        """Whether a claim with a start or end time holds more than just devices, such as CPU, memory or ports."""
+        """Whether the node has timed claims, and its time windows cover more than just devices, such as CPU."""
         if not self.timed:
             return False
         timed = (claim for claim in self.claims.values() if claim.timed)
-        return any(claim.exclusive or claim.inside or claim.ports or any(claim.amounts) for claim in timed)
+        return self.ending or any(c.exclusive or c.inside or c.ports or any(c.amounts) for c in timed)
 
     @property
     def free_always(self) -> tuple[int, ...]:
@@ -238,13 +246,14 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
         used=node.used.plus(claim.amounts),
         taken_ports=node.taken_ports.union(claim.ports),
         owners=node.owners.union((claim.owner,)),
+        ending=node.ending or claim.estimated,
         holders=node.holders.union((claim.owner,)) if claim.exclusive else node.holders,
         seen=None,
     )
 
 
 def _extend_if_overrun(claim: Claim, now: float | None) -> Claim:
-    return claim._replace(end=effective_end(claim.end, now)) if claim.inside else claim
+    return claim._replace(end=effective_end(claim.end, now)) if claim.inside or claim.estimated else claim
 
 
 def _peak_usage(claims: Sequence[Claim], start: float | None, end: float | None) -> Amounts:

@@ -97,7 +97,7 @@ class Request:
     at_once: bool = True
     """True if the job starts as soon as it is placed.
 
-    In that case, it cannot use capacity that is held by jobs that are still running after their reservation ended.
+    In that case, it cannot use capacity that is held by jobs that are still running after the end of their claim.
     """
     service: bool = False
     """True for a node service's job, which runs on the `pin` node even if that node accepts no other jobs."""
@@ -154,6 +154,8 @@ def capability_labels(capabilities: tuple[str, ...]) -> dict[str, str]:
 
 CONTAINER = "container"
 """The driver that runs container images."""
+BATCH = "batch"
+"""The driver that marks agents with support for time limits, gangs, arrays and blobs."""
 
 
 def driver_label(driver: str) -> str:
@@ -165,6 +167,8 @@ def label_text(key: str, value: str) -> str:
     """Describe a required label for users: `capability nvenc`, `a container engine`, `label disk=ssd`."""
     if key == driver_label(CONTAINER):
         return "a container engine"
+    if key == driver_label(BATCH):
+        return "support for batch jobs (upgrade its agent)"
     noun, name = "label", key
     for prefix, word in ((CAPABILITY_PREFIX, "capability"), (DRIVER_PREFIX, "driver")):
         if key.startswith(prefix):

@@ -77,7 +77,12 @@ def reserved_share(
     lease = any(claim.exclusive for claim in reserved_claims)
     no_schedule = [reason for reason in node.no_schedule if not _is_tolerated(reason, inside.tenant, lease=lease)]
     return view.like(
-        capacity=capacity, free_units=free, claims=node.claims, timed=False, no_schedule=tuple(no_schedule)
+        capacity=capacity,
+        free_units=free,
+        claims=node.claims,
+        timed=False,
+        ending=False,
+        no_schedule=tuple(no_schedule),
     )
 
 

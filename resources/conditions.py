@@ -9,6 +9,8 @@ from typing import Literal
 from rmctl.resources.model import Frozen, Instant
 
 Truth = Literal["True", "False", "Unknown"]
+COMPLETED = "Completed"
+"""The Ready reason of a job that has completed, and of a bundle whose jobs all have."""
 
 
 class Condition(Frozen):
@@ -36,6 +38,11 @@ def condition(type_: str, truth: bool | None, reason: str, message: str = "") ->
     """Build a condition. A `truth` of None gives the status Unknown."""
     status: Truth = "Unknown" if truth is None else "True" if truth else "False"
     return Condition(type=type_, status=status, reason=reason, message=message)
+
+
+def complete_condition(ready: Condition) -> Condition | None:
+    """Return the Complete condition that accompanies a job's or bundle's Ready condition, if it has completed."""
+    return condition("Complete", True, COMPLETED, ready.message) if ready.reason == COMPLETED else None
 
 
 def find(conditions: Iterable[Condition], type_: str) -> Condition | None:

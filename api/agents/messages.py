@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import (
     MAX_HANDOVER_BYTES,
+    TOO_OLD_FOR_BATCH,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
     instance_from_wire,
@@ -191,6 +192,8 @@ def parse_result(message: wire.Result, ref: str) -> ApplyResult:
             return Applied(message.position)
         case wire.Result.APPLIED:
             return Applied(ref, {"pid": message.pid} if message.pid else {})
+        case wire.Result.REJECTED if TOO_OLD_FOR_BATCH in message.detail:
+            return Rejected("its agent is too old to run batch jobs: upgrade it", NO_PROGRAM)
         case wire.Result.REJECTED if TOO_OLD_FOR_FILES in message.detail:
             return Rejected("its agent is too old to write files: upgrade it", NO_PROGRAM)
         case wire.Result.REJECTED:
@@ -285,6 +288,7 @@ def _start(command: StartJob) -> wire.Start:
             **spec.env,
             **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
+            **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
         },
         secret_env=dict(command.secrets),
         parameters=command.parameters,
@@ -304,6 +308,7 @@ def _start(command: StartJob) -> wire.Start:
         log_mib=spec.log.keep_mib,
         run_time=command.run_time,
         member=spec.member,
+        time_limit_seconds=spec.time_limit_seconds or 0,
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),
     )

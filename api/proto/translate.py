@@ -32,6 +32,11 @@ Agents without handover support reject the start, because the variable's prefix 
 """
 TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
 """Like `TOO_OLD_FOR_HANDOVER`, but set when starting a job that has files."""
+TOO_OLD_FOR_BATCH = "RM_AGENT_TOO_OLD_FOR_BATCH"
+"""Like `TOO_OLD_FOR_HANDOVER`, but set when starting a job that needs the `batch` driver.
+
+A job can be assigned to a cloud instance before its agent has connected and reported its drivers.
+"""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}

@@ -56,10 +56,10 @@ def await_ready(
     return documents
 
 
-def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float) -> list[Document]:
+def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float | None) -> list[Document]:
     """Return each target's document as of when it reached the goal, omitting deleted resources.
 
-    Raises TimedOut, Stalled or ApiStatusError.
+    If `seconds` is None, there is no timeout. Raises TimedOut, Stalled or ApiStatusError.
     """
     progress = open_progress(live=not session.flags.output)
     tracker = WaitTracker(targets, goal, session.project, progress)
@@ -71,7 +71,7 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
                 if not tracker.pending:
                     break
     except TimeoutError:
-        raise tracker.timeout_error(seconds) from None
+        raise tracker.timeout_error(seconds or 0.0) from None
     return tracker.reached
 
 
@@ -273,6 +273,20 @@ class ReadyOrPaused(WaitCondition):
 
 
 @dataclass(frozen=True)
+class CompletedGoal:
+    """The goal for `--for=completed`. It reads the Ready reason, because older servers set no Complete condition."""
+
+    outcome = "completed"
+    missed = "has not completed"
+
+    def reached(self, document: Document) -> bool:
+        return READY.reached(document) and ready(document).reason == "Completed"
+
+    def __str__(self) -> str:
+        return "completed"
+
+
+@dataclass(frozen=True)
 class CreatedGoal:
     """The goal for `--for=create`. The resource does not have to exist when the wait starts."""
 
@@ -327,7 +341,8 @@ class JsonPathGoal:
         return self.expression if self.value is None else f"{self.expression}={self.value}"
 
 
-Goal = WaitCondition | CreatedGoal | DeletedGoal | JsonPathGoal
+Goal = WaitCondition | CompletedGoal | CreatedGoal | DeletedGoal | JsonPathGoal
+COMPLETED = CompletedGoal()
 READY = WaitCondition("Ready")
 READY_OR_PAUSED = ReadyOrPaused("Ready")
 
@@ -337,6 +352,8 @@ def parse_goal(text: str) -> Goal:
     word, _, rest = text.partition("=")
     if text.lower() == "ready":
         return READY
+    if text.lower() in ("completed", "complete"):
+        return COMPLETED
     if text.lower() == "create":
         return CreatedGoal()
     if text.lower() == "delete":
@@ -349,6 +366,18 @@ def parse_goal(text: str) -> Goal:
     if word == "jsonpath" and rest:
         return _parse_jsonpath_goal(rest)
     raise UsageError(messages.FOR.format(text=text))
+
+
+def goal_for(goal: Goal, targets: Sequence[Target]) -> Goal:
+    """Return the goal as it applies to these targets. Raises UsageError if one of them can never reach it.
+
+    For bundles and jobs, `condition=Complete` means the same as `completed`, however it is spelled.
+    """
+    other = next((target for target in targets if target.kind.name not in (BUNDLE.name, JOB.name)), None)
+    if goal == COMPLETED and other is not None:
+        raise UsageError(f"{other}: --for=completed applies only to bundles and jobs")
+    is_alias = isinstance(goal, WaitCondition) and str(goal).lower() in ("complete", "completed")
+    return COMPLETED if is_alias and other is None else goal
 
 
 def _parse_jsonpath_goal(text: str) -> JsonPathGoal:

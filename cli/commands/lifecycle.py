@@ -12,7 +12,16 @@ from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, READY, await_goal, await_ready, parse_goal, paused_rollouts
+from rmctl.cli.client.waiting import (
+    COMPLETED,
+    DEFAULT_TIMEOUT,
+    READY,
+    await_goal,
+    await_ready,
+    goal_for,
+    parse_goal,
+    paused_rollouts,
+)
 from rmctl.cli.commands.audit import finding_cells
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -231,21 +240,28 @@ def wait(
         typer.Option(
             "--for",
             metavar="CONDITION",
-            help="Ready, create, delete, condition=TYPE[=STATUS] or jsonpath=EXPRESSION[=VALUE]",
+            help="Ready, completed, create, delete, condition=TYPE[=STATUS] or jsonpath=EXPRESSION[=VALUE]",
         ),
     ] = "Ready",
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="how long to wait, such as 90s")] = DEFAULT_TIMEOUT,
+    timeout: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help=f"how long to wait, such as 90s; defaults to {DEFAULT_TIMEOUT}, or to no timeout for completed",
+        ),
+    ] = None,
 ) -> int:
-    """Wait for a condition. Exits 0 when it is met, 7 on timeout, 8 as soon as the resource is stalled."""
+    """Wait for a condition. Exits 0 when it is met, 7 on timeout, 8 as soon as the resource fails or stalls."""
     session: Session = context.obj
-    timeout_seconds = parse_duration(timeout, "--timeout")
+    timeout_seconds = parse_duration(DEFAULT_TIMEOUT if timeout is None else timeout, "--timeout")
     output_format = session.output("json", "yaml", "name", "jsonpath")
     targets = named_targets(what, session.kind)
-    parsed_goal = parse_goal(goal)
+    parsed_goal = goal_for(parse_goal(goal), targets)
     if parsed_goal == READY:
         documents = await_ready(session, targets, timeout_seconds, past_canary=True)
     else:
-        documents = await_goal(session, targets, parsed_goal, timeout_seconds)
+        is_unlimited = timeout is None and parsed_goal == COMPLETED
+        documents = await_goal(session, targets, parsed_goal, None if is_unlimited else timeout_seconds)
     if output_format:
         emit(documents[0] if len(targets) == 1 and documents else as_list(documents), output_format)
         return 0

@@ -37,6 +37,8 @@ class PoolIndex:
         self.irregular: set[str] = {name for name, node in members.items() if node.odd}
         """Nodes with timed claims on resources other than devices. They are checked individually for each request."""
         self.timed: set[str] = {name for name, node in members.items() if node.timed}
+        self.ending: set[str] = {name for name, node in members.items() if node.ending}
+        """Nodes with estimated ends. They are checked individually only for requests that start later."""
         self.nodes_by_port: dict[str, set[str]] = {}
         """Maps each port to the nodes where it is in use."""
         self._ports: dict[str, frozenset[str]] = {}
@@ -61,6 +63,7 @@ class PoolIndex:
         for names, belongs in (
             (self.irregular, node is not None and node.odd),
             (self.timed, node is not None and node.timed),
+            (self.ending, node is not None and node.ending),
         ):
             (names.add if belongs else names.discard)(name)
         if node is None:

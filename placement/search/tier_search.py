@@ -107,7 +107,8 @@ def _special_nodes(request: Request, fleet: FleetView, index: PoolIndex) -> froz
     """Return the nodes that must be checked individually, because their bucket does not determine the result."""
     time_dependent = index.timed if request.exclusive or request.lease else index.irregular
     sibling_nodes = (name for owner in request.members for name in fleet.nodes_of(owner))
-    return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, sibling_nodes)
+    ending = () if request.at_once else index.ending
+    return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, ending, sibling_nodes)
 
 
 def _exclusion(

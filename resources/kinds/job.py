@@ -8,7 +8,7 @@ from typing import Annotated, Literal, Self, get_args
 from pydantic import Field, model_validator
 
 from rmctl.resources.kinds.bundle import Flag
-from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, Work
+from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
@@ -80,6 +80,8 @@ class JobSpec(Work, Spec):
     """The entry's `singleUse`."""
     run_to_completion: Bool = False
     """The entry's `runToCompletion`."""
+    time_limit_seconds: TimeLimit | None = None
+    """How long each attempt may run."""
     images: tuple[Text, ...] = ()
     """The job's `image` and its template's `images`. The scheduler prefers nodes that already have them."""
     image_digest: Text | None = None
@@ -117,7 +119,17 @@ class JobSpec(Work, Spec):
     @property
     def runs_to_completion(self) -> bool:
         """Whether the job does finite work, so a running instance is allowed to finish."""
-        return self.run_to_completion or self.is_cron
+        return self.run_to_completion or self.is_cron or self.time_limit_seconds is not None
+
+    @property
+    def needs_batch_agent(self) -> bool:
+        """Whether the job uses a feature that only agents with the `batch` driver implement."""
+        return self.time_limit_seconds is not None
+
+    @property
+    def max_run_seconds(self) -> float | None:
+        """The longest that an attempt's process can live: its time limit plus the stop grace period."""
+        return None if self.time_limit_seconds is None else self.time_limit_seconds + self.stop_grace_seconds
 
 
 class LastExit(Frozen):
@@ -158,7 +170,7 @@ class LastExit(Frozen):
         )
 
 
-VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec"]
+VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec", "TimeLimit"]
 
 
 class Verdict(Frozen):
@@ -166,7 +178,7 @@ class Verdict(Frozen):
 
     reason: VerdictReason
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
-    an agent rejected its spec."""
+    an agent rejected its spec. `TimeLimit`: it ran longer than `timeLimitSeconds`."""
     message: str
     """A human-readable description of the failure."""
 

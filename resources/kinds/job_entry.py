@@ -28,6 +28,7 @@ RESERVED_ENV = ("RM_", "NORSK_")
 MAX_COMMAND_BYTES = 128 * 1024
 MAX_MEMORY_MIB = 1024**3
 MAX_LATE_SECONDS = 31 * 86_400
+MAX_TIME_LIMIT_SECONDS = 365 * 86_400
 WHOLE_GPU = "norsk.io/nvidia-gpu"
 """The capability that requests a whole GPU."""
 PROBE_URL = re.compile(
@@ -177,6 +178,7 @@ Memory = Annotated[Count, Field(le=MAX_MEMORY_MIB)]
 Vcpu = Annotated[Number, Field(gt=0, le=100_000), AfterValidator(_thousandths)]
 GpuPart = Annotated[Number, Field(gt=0, le=1), AfterValidator(_thousandths)]
 """A fraction of one GPU."""
+TimeLimit = Annotated[Number, Field(ge=1, le=MAX_TIME_LIMIT_SECONDS)]
 Parameter = PlainText | Bool | StrictInt | Number
 """The value of a job parameter.
 
@@ -456,6 +458,9 @@ class GivenWork(Work):
     files: Files
     """Files to write before the job starts, keyed by a path relative to the job's directory, or by an absolute path in
     its container. A string value is short for `{text: ...}`."""
+    time_limit_seconds: TimeLimit | None = None
+    """How long each attempt may run, from the start of its process. The job is then stopped, fails with `TimeLimit`
+    and is not restarted. Implies `runToCompletion`. A change applies from the next attempt."""
 
     @property
     def texts(self) -> Iterator[str]:

@@ -64,7 +64,10 @@ class NodeServiceSpec(Spec):
     refused_fields: ClassVar[Mapping[str, str]] = {
         **REFUSED_FIELDS,
         "schedule": "a node service runs continuously; use a bundle for cron jobs",
-        "runtocompletion": "a node service runs continuously; use a bundle for jobs that run to completion",
+        **dict.fromkeys(
+            ("runtocompletion", "timelimitseconds"),
+            "a node service runs continuously; use a bundle for jobs that run to completion",
+        ),
         "count": "a node service runs exactly one job per node; remove the field",
         "jobname": "a node service's jobs are named after their nodes; remove the field",
         "node": 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"',

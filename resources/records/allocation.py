@@ -37,7 +37,8 @@ class Allocation:
     starts_at: float | None = None
     """When the allocation takes effect, in Unix seconds. None for a job without devices."""
     ends_at: float | None = None
-    """When the allocation expires. None means that it lasts until released, as for any job outside a reservation."""
+    """When the allocation's reservation ends or, for a job outside a reservation, when its time limit should have ended
+    it. None means that it lasts until released."""
     tenant: str | None = None
     lease: bool = False
     """True if a reservation holds the whole node. Such a lease ignores most of the node's NoSchedule reasons."""
@@ -54,9 +55,23 @@ class Allocation:
         return self.uid if self.owner.kind == "reservation" else self.inside
 
     @property
+    def reserved_until(self) -> float | None:
+        """When a job must vacate its reservation."""
+        return None if self.inside is None else self.ends_at
+
+    @property
+    def end_is_estimate(self) -> bool:
+        """Whether `ends_at` comes from a job's time limit. Nothing stops the job at that time."""
+        return self.ends_at is not None and self.reservation is None
+
+    @property
     def timed(self) -> bool:
         """Whether the amounts are held for a time window, rather than for the allocation's whole lifetime."""
         return self.reservation is not None or self.ends_at is not None
+
+    def must_vacate(self, now: float) -> bool:
+        """Return True for a job whose reservation has ended."""
+        return self.reserved_until is not None and self.reserved_until <= now
 
     def hold(self, amount: int, now: float | None = None) -> Hold:
         """Return a Hold of `amount` over this allocation's time window.
@@ -65,6 +80,8 @@ class Allocation:
         """
         if not self.timed:
             return Hold(amount)
+        if self.end_is_estimate:
+            return Hold(amount, None, effective_end(self.ends_at, now))
         inside = self.inside is not None
         end = effective_end(self.ends_at, now) if inside else self.ends_at
         return Hold(amount, self.starts_at, end, self.reservation, inside)

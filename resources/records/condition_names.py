@@ -20,5 +20,6 @@ CONDITION_NAMES = frozenset(
     SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable
     Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
     CatalogDegraded LookupFailed NoMatchingTypes
+    Complete TimeLimit
     """.split()
 )

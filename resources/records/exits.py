@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from typing import Literal, get_args
 
+from rmctl.resources.durations import format_duration
+
 ExitCause = Literal[
     "exited",
     "probeFailed",
     "outOfMemory",
+    "timeLimit",
     "shimLost",
     "internalError",
     "nodeLost",
@@ -54,6 +57,11 @@ def legacy_cause(reason: str, code: int | None) -> ExitCause:
         return "reclaimed"
     cause: ExitCause = next((cause for prefixes, cause in LEGACY_REASONS if reason.startswith(prefixes)), "exited")
     return "exited" if cause == "outOfMemory" and code == 0 else cause
+
+
+def time_limit_exceeded(seconds: float) -> str:
+    """Return the reason for an exit whose cause is `timeLimit`."""
+    return f"exceeded its time limit of {format_duration(seconds)}"
 
 
 def signal_name(number: object) -> str:

@@ -113,7 +113,7 @@ def list_shares(tx: Tx) -> tuple[Share, ...]:
         select(columns.node, columns.owner_project, func.sum(columns.capacity_milli))
         .where(columns.node.in_(select(machines.c.node)), columns.service == 0, columns.inside.is_(None))
         .where(or_(columns.starts_at.is_(None), columns.starts_at <= tx.now))
-        .where(or_(columns.ends_at.is_(None), columns.ends_at > tx.now))
+        .where(or_(columns.kind == "job", columns.ends_at.is_(None), columns.ends_at > tx.now))
         .group_by(columns.node, columns.owner_project)
     )
     weights: dict[str, dict[str, int]] = {}

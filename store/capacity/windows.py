@@ -1,4 +1,4 @@
-"""Capacity checks for allocations with a start and end time: reservations and the jobs that run inside them."""
+"""Capacity checks for allocations with a time window: reservations, their jobs, and jobs with a time limit."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def window(allocation: Allocation, now: float) -> tuple[float, float | None, boo
     start = now if allocation.starts_at is None else allocation.starts_at
     if not allocation.timed:
         return start, None, True
-    return start, allocation.ends_at, allocation.inside is not None or start <= now
+    return start, allocation.ends_at, allocation.owner.kind == "job" or start <= now
 
 
 def _hold(row: Any, amount: int, now: float | None) -> Hold:
@@ -170,7 +170,7 @@ def _hold(row: Any, amount: int, now: float | None) -> Hold:
     """
     inside = row.inside is not None
     reservation = row.inside if inside else row.uid if row.kind == "reservation" else None
-    end = effective_end(row.ends_at, now) if inside else row.ends_at
-    if reservation is None and end is None:
-        return Hold(amount)
+    end = row.ends_at if row.kind == "reservation" else effective_end(row.ends_at, now)
+    if reservation is None:
+        return Hold(amount, None, end)
     return Hold(amount, row.starts_at, end, reservation, inside)

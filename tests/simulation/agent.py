@@ -55,7 +55,8 @@ class SimAgent:
     def __init__(self, world: World, name: str, zone: str, latency: float, token: str = "", address: str = "") -> None:
         self.world = world
         self.name = name
-        address, drivers = address or f"10.0.0.{ord(name[-1])}", (Driver("process"), Driver("container"))
+        address = address or f"10.0.0.{ord(name[-1])}"
+        drivers = (Driver("process"), Driver("batch"), Driver("container"))
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
         self.polls_notices = False
         self._notice: wire.Notice | None = None

@@ -119,7 +119,7 @@ class FinalChecks:
                 yield f"{row.kind}/{row.name} has failed {row.errors} times"
         for resource in stored:
             yield from self._explained(resource)
-            if resource.ref.kind == "job":
+            if isinstance(resource, Job) and not any(laws.explains(resource) for laws in self._world.batch_laws):
                 running = [instance for instance, uid in alive.items() if uid == resource.uid]
                 yield from _job(resource, running, {node.name for node in self._world.nodes})
             yield from self._open_decisions(tx, server, resource)
@@ -137,6 +137,8 @@ class FinalChecks:
         yield from self._world.machines.laws.leftovers(tx)
         if self._world.watcher.clouds is not None:
             yield from self._world.watcher.clouds.leftovers()
+        for laws in self._world.batch_laws:
+            yield from laws.leftovers(tx)
         yield from self._ledger(tx)
         yield from self._view(tx, server)
         if self._world.profile.varied:

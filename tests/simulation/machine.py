@@ -128,12 +128,19 @@ class Machine:
         if "exits" in script:
             code = int(script.get("code", 1))
             self._clock.later(float(script["exits"]), lambda: self.end(process, "exited", code=code))
+        if (limit := command.spec.time_limit_seconds) is not None:
+            self._clock.later(limit, lambda: self._enforce_time_limit(process))
         if process.fenced:
             self._watch_fence(process)
         self._changed(process)
         process.output.begin()
         if process.pending_stop_seconds is not None:
             self.stop_gracefully(process, process.pending_stop_seconds, "stopped")
+
+    def _enforce_time_limit(self, process: Process) -> None:
+        """The process takes its whole grace period to exit."""
+        if process.facts.state != "stopping":
+            self._clock.later(process.command.spec.stop_grace_seconds, lambda: self._terminate(process, "timeLimit"))
 
     def read_config(self, process: Process) -> None:
         if process.file(CONFIG_FILE) == BAD_TEXT:

@@ -91,6 +91,8 @@ class Watcher:
         moving = self._moving()
         self._follow(notifications)
         self._follow_commands(notifications)
+        for laws in self._world.batch_laws:
+            laws.committed(notifications)
         if any(
             isinstance(note, ResourceWritten | ResourceDeleted) and isinstance(note.resource, Node)
             for note in notifications
@@ -146,6 +148,8 @@ class Watcher:
                     self._released(allocation)
                 case _:
                     pass
+            for laws in self._world.batch_laws:
+                laws.notified(note)
 
     def _written(self, resource: Resource[Any, Any]) -> None:
         self.kinds.add(resource.ref.kind)

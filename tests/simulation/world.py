@@ -15,6 +15,7 @@ from rmctl.store.auth import node_credentials
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.transaction import Tx
 from tests.simulation.agent import SimAgent
+from tests.simulation.batch_mix import LAWS, BatchMix
 from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.cluster import Cluster
 from tests.simulation.disk import Disk
@@ -71,7 +72,9 @@ class World:
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
         self.client = Client(self)
-        self.mix = (CloudMix if self.profile.cloud else Mix)(self) if self.profile.mixed else None
+        mix = BatchMix if self.profile.batch else CloudMix if self.profile.cloud else Mix
+        self.mix = mix(self) if self.profile.mixed else None
+        self.batch_laws = [laws(self) for laws in LAWS] if self.profile.batch else []
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
@@ -264,6 +267,8 @@ class World:
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         self.counts["starts"] += 1
         self.watcher.forking(agent, command)
+        for laws in self.batch_laws:
+            laws.forking(agent, command)
 
     def ended(self, process: Process) -> None:
         self.watcher.ended(process)

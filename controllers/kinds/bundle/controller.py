@@ -102,8 +102,10 @@ def _status(
     created = {job.name for job in jobs}
     missing = [expected_job.spec for expected_job in expected or () if expected_job.key.wire not in created]
     job_counts = bundle_status.counts(jobs, len(missing))
+    ready = bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem)
     candidates: tuple[Condition | None, ...] = (
-        bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem),
+        ready,
+        conditions.complete_condition(ready),
         bundle_status.available_condition(bundle, jobs, missing),
         bundle_status.resilience_condition(bundle, jobs, view.domains),
         bundle_status.stalled_condition(bundle, jobs, broken, plan, problem),

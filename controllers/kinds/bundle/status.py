@@ -16,8 +16,8 @@ from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePo
 from rmctl.resources.kinds.job import Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 
-STALLED_REASONS = {"RestartCeiling": "RestartCeiling", "InvalidSpec": "InvalidSpec", "Dropped": "JobDropped"}
-"""Maps a job's terminal reason to the reason of the bundle's Stalled condition."""
+STALLED_REASONS = {"Dropped": "JobDropped"}
+"""Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
 NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
 """Reasons that mean a job needs operator action. The job resumes automatically once the problem is fixed."""
 REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused")
@@ -180,7 +180,8 @@ def stalled_condition(
 ) -> Condition | None:
     if broken_by is not None:
         message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", str(bundle.ref))
-        return condition("Stalled", True, STALLED_REASONS[broken_by.verdict.reason], message)
+        reason = broken_by.verdict.reason
+        return condition("Stalled", True, STALLED_REASONS.get(reason, reason), message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in jobs:

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.recovery import after_clock_change, recent_rest
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Condition, complete_condition, condition
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
@@ -128,6 +128,7 @@ class DecisionBuilder(Builder[JobStatus]):
             update={"at": restarted_at, "last_hour": len(restarted_at), "ceiling": limit}
         )
         conditions = [ready, _unschedulable(placed_on, unschedulable), _crash_looping(self.status, ready)]
+        conditions.append(complete_condition(ready))
         if stalled is not None:
             conditions.append(condition("Stalled", True, *stalled))
         status = updated(

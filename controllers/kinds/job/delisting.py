@@ -48,7 +48,7 @@ def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> boo
     permit = builder.status.disruption
     evicted = (
         claim.node in builder.view.evicting
-        or (claim.ends_at is not None and claim.ends_at <= builder.now)
+        or claim.must_vacate(builder.now)
         or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
     )
     stop_sent = instances.parse_id(row.id).stop_key in builder.view.effects

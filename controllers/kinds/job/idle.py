@@ -6,7 +6,7 @@ from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import cron, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.messages import dormant, fix_and_restart
-from rmctl.resources.conditions import condition
+from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Verdict
 
@@ -45,7 +45,7 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
 def _completed(builder: DecisionBuilder) -> DecisionBuilder:
     last = builder.status.last_exit
     message = f"completed: {'exit 0' if last is None else messages.last_exit(last)}"
-    return builder.with_status(phase="completed").report(condition("Ready", True, "Completed", message))
+    return builder.with_status(phase="completed").report(condition("Ready", True, COMPLETED, message))
 
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:

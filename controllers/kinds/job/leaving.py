@@ -16,7 +16,7 @@ KILL_GRACE_SECONDS = 5.0
 def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance with a new attempt once its reservation has ended."""
     claim = _live_claim(builder)
-    if claim is None or not (claim.ends_at is not None and claim.ends_at <= builder.now):
+    if claim is None or not claim.must_vacate(builder.now):
         return builder
     reservation = builder.status.reservation
     end = "has ended" if reservation is None or reservation.until == claim.ends_at else "was preempted"

@@ -167,7 +167,7 @@ def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
-    return any(claim.ends_at is not None and claim.ends_at <= builder.now for claim in builder.ended_claims)
+    return any(claim.must_vacate(builder.now) for claim in builder.ended_claims)
 
 
 def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:

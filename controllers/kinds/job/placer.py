@@ -118,7 +118,7 @@ def claim_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Alloca
         exclusive=placement_requests.exclusive(spec, [sibling.mate for sibling in builder.view.siblings]),
         devices=tuple(Booking(device.id, device.units) for device in placed.devices),
         starts_at=builder.now if placed.devices or inside else None,
-        ends_at=None if inside is None else inside.end,
+        ends_at=placement_requests.estimated_end(spec, builder.now) if inside is None else inside.end,
         inside=None if inside is None else inside.reservation,
         tenant=None if inside is None else inside.tenant,
         service=spec.node_service,

@@ -55,6 +55,7 @@ LOSS = RecoveryRule("lost", limited=True, severity="Warning")
 RULES: dict[ExitCause, RecoveryRule] = {
     **dict.fromkeys(FAILURE_CAUSES, FAILURE),
     "internalError": RecoveryRule(backoff=True, severity="Warning"),
+    "timeLimit": RecoveryRule(severity="Warning"),
     "nodeLost": LOSS,
     "fenced": LOSS,
     "nodeShutdown": RecoveryRule(),
@@ -190,6 +191,8 @@ def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_ima
 def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
     spec, rule = job.spec, RULES[end.exit.cause]
+    if end.exit.cause == "timeLimit" and spec.active:
+        return _mark_failed(job, status, Verdict(reason="TimeLimit", message=end.exit.reason or end.summary))
     is_exempt = rule.always_restarts_services and not spec.runs_to_completion
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
         return _mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))

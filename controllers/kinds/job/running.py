@@ -38,7 +38,7 @@ def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: Instan
     )
     if _has_launched_node_connected(builder, claim.node):
         builder = builder.with_status(restarts=builder.status.restarts.model_copy(update={"at": ()}))
-    builder = builder.requeue_at(claim.ends_at)
+    builder = builder.requeue_at(claim.reserved_until)
     match state:
         case Running(row=row):
             return _report_instance(builder, claim, row)

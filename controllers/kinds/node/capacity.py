@@ -115,9 +115,8 @@ def devices_for_placement(
 
 def next_booking_change(allocations: Sequence[Allocation], now: float) -> float | None:
     """Return when the next booking starts or ends, or None if there is none."""
-    return next_after(
-        now, (at for allocation in allocations if allocation.timed for at in (allocation.starts_at, allocation.ends_at))
-    )
+    booked = (allocation for allocation in allocations if allocation.reservation is not None)
+    return next_after(now, (at for allocation in booked for at in (allocation.starts_at, allocation.ends_at)))
 
 
 def gpus(devices: Sequence[Device], allocations: Sequence[Allocation], now: float) -> tuple[Gpu, ...]:

@@ -211,7 +211,10 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
         ),
         (
             "wait bundle/a --for=x",
-            '--for "x": must be one of Ready, create, delete, condition=TYPE[=STATUS], jsonpath=EXPRESSION[=VALUE]',
+            (
+                '--for "x": must be one of Ready, completed, create, delete, condition=TYPE[=STATUS], '
+                "jsonpath=EXPRESSION[=VALUE]"
+            ),
         ),
         ("apply -f nosuch.json", "nosuch.json: no such file"),
         ("apply -f . --dry-run=maybe", '--dry-run "maybe": must be one of client, server'),

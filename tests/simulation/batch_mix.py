@@ -1,0 +1,16 @@
+"""The `batch` workload: the `mixed` bundle with batch features, and the invariants that are checked for it."""
+
+from __future__ import annotations
+
+from tests.simulation import batch_features
+from tests.simulation.laws import Laws
+from tests.simulation.mix import Mix
+from tests.simulation.time_limit_laws import TimeLimitLaws
+
+LAWS: tuple[type[Laws], ...] = (
+    TimeLimitLaws,
+)  # fmt: skip
+
+
+class BatchMix(Mix):
+    features = batch_features

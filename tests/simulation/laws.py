@@ -1,0 +1,38 @@
+"""The base class for a set of invariants that the watcher checks in the `batch` profile."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.kinds.job import Job
+from rmctl.store.db.transaction import Tx
+
+if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
+    from tests.simulation.world import World
+
+
+class Laws:
+    """A subclass overrides the hooks that it needs, and reports a violation with `world.fail`."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+
+    def notified(self, note: object) -> None:
+        """Called for each of a commit's notifications, in order, once the watcher's own state reflects it."""
+
+    def committed(self, notes: Sequence[object]) -> None:
+        """Called at the end of each commit."""
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        """Called just before a process starts."""
+
+    def explains(self, job: Job) -> bool:
+        """Return True if the job may stay in its current state forever, although the final checks would object."""
+        return False
+
+    def leftovers(self, tx: Tx) -> Iterable[str]:
+        """Return the reasons why the fleet has not settled after the last fault."""
+        return ()
