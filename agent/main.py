@@ -177,6 +177,7 @@ class Agent:
             log.error("skipped a corrupt journal line and saved it to journal.damaged", bytes=len(line))
         async with anyio.create_task_group() as watching:
             self._supervisor.open(watching)
+            self._supervisor.shims.ensure_server()
             await self._supervisor.adopt()
             if self._settings.devices is not None:
                 watching.start_soon(supervised, self._watch_devices, self._settings.devices)

@@ -25,7 +25,7 @@ from typing import Any
 from rmctl.agent.containers.engine import Engine, EngineError, EngineTimeout, EngineUnreachable
 from rmctl.agent.containers.output import OutputRelay
 from rmctl.agent.containers.volumes import chown_empty_volumes
-from rmctl.agent.shim.files import read_json, replace_json
+from rmctl.agent.shim.files import read_json, replace_json, touch
 from rmctl.agent.shim.processes import boottime, find_job_processes, marker
 from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
 
@@ -64,8 +64,9 @@ class Runner:
     """Runs one container.
 
     In the request, `grace` is the stop grace period in seconds. `started` is the file to write once the container is
-    running. `reason` is the file that receives the exit cause when the exit code does not convey it. `volumes` maps the
-    name of each volume to its labels; missing volumes are created.
+    running. `reason` is the file that receives the exit cause when the exit code does not convey it. `exited` is the
+    file to create once the engine confirms the exit, which saves the shim a search for the container's processes.
+    `volumes` maps the name of each volume to its labels; missing volumes are created.
 
     The runner tolerates an engine restart, and keeps waiting for as long as it can see the container's processes.
     """
@@ -76,6 +77,7 @@ class Runner:
         self._grace: float = request["grace"]
         self._started = Path(request["started"])
         self._reason = Path(request["reason"])
+        self._exited: str | None = request.get("exited")  # an older agent does not pass it
         self._volumes: Mapping[str, Mapping[str, str]] = request["volumes"]
         self._settings: Mapping[str, Any] = request["container"]
         self._stopping = threading.Event()
@@ -104,6 +106,7 @@ class Runner:
                         state = self._state(engine)
                     if not _is_running(state):
                         self.record_cause(*self._cause(engine, state))
+                        self._record_exit()
                         return int(state.get("ExitCode", EXIT_FAILED))
             except EngineUnreachable as error:
                 self._was_unreachable |= not isinstance(error, EngineTimeout)  # a slow engine has not restarted
@@ -132,6 +135,11 @@ class Runner:
         if reason:
             with suppress(OSError):  # a full disk must not change the exit code
                 replace_json(self._reason, {"cause": cause, "reason": reason})
+
+    def _record_exit(self) -> None:
+        if self._exited is not None:
+            with suppress(OSError):
+                touch(self._exited)
 
     def _start(self, engine: Engine, attached: Engine) -> Iterator[bytes] | None:
         """Start the container and return its output, or None if an earlier attempt already started it."""

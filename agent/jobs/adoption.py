@@ -119,7 +119,9 @@ def determine_exit(directory: InstanceDirectory) -> ExitFile:
     if written is not None:
         return written
     job, shim = directory.job(), directory.shim()
-    if shim is not None and shim.boot_id != boot_id():
+    # The shim writes shim.json before job.json but does not sync it, so only a power loss can leave job.json alone.
+    rebooted = job is not None if shim is None else shim.boot_id != boot_id()
+    if rebooted:
         exit_record = _exit_by_reboot(job)
     else:
         _kill_remaining(directory.path.name, job)

@@ -11,7 +11,8 @@ from pathlib import Path
 from rmctl.agent.containers.runner import LOG_BYTES
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
-from rmctl.agent.jobs.launch import ISOLATED_PYTHON, ROOT
+from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
+from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.images import JOB_DIRECTORY, split_mode
@@ -53,6 +54,7 @@ def runner_input(
             "grace": request.stop_grace_seconds,
             "started": str(own.container),
             "reason": str(own.reason),
+            "exited": str(own.path / SELF_CONTAINED),
             "volumes": {volume_name(request, name): labels for name in named_volumes(request)},
             "container": {
                 **settings_of(request, env, binds, address, cpu_list),

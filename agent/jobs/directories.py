@@ -15,7 +15,8 @@ from pathlib import Path
 import structlog
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
-from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json, touch
+from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.exits import CAUSES, ExitCause
@@ -71,8 +72,9 @@ class InstanceDirectory:
         return self.path / "reason.json"
 
     def create(self, request: Document) -> None:
+        """Store the start request. The shim syncs the directory before it starts the job."""
         self.path.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
-        replace_json(self.path / "instance.json", request)
+        replace_json(self.path / "instance.json", request, sync="content")
 
     def read_request(self) -> Document | None:
         return read_json(self.path / "instance.json")
@@ -97,7 +99,7 @@ class InstanceDirectory:
         replace_json(self.path / "exit.json", record)
 
     def request_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
-        replace_json(self.path / "stop.json", {"cause": cause, "reason": reason, "grace": grace})
+        replace_json(self.path / "stop.json", {"cause": cause, "reason": reason, "grace": grace}, sync="none")
 
     def recorded_cause(self) -> ExitCause | None:
         """Return why the instance was stopping. Used if the shim died before recording the exit."""
@@ -116,7 +118,15 @@ class InstanceDirectory:
         return None if record is None else float(record["at"])
 
     def set_ready(self, at: float) -> None:
-        replace_json(self.path / "ready.json", {"at": at})
+        replace_json(self.path / "ready.json", {"at": at}, sync="none")
+
+    def set_self_contained(self) -> None:
+        """Declare that all of the job's processes descend from its shim."""
+        self._touch(SELF_CONTAINED)
+
+    def clear_self_contained(self) -> None:
+        """Make the shim search the whole machine for the job's processes when the job ends."""
+        (self.path / SELF_CONTAINED).unlink(missing_ok=True)
 
     def handover(self) -> Document | None:
         """Return the instance's handover progress, or None if it has never taken part in a handover."""
@@ -142,10 +152,9 @@ class InstanceDirectory:
         self._touch("output-told")
 
     def _touch(self, name: str) -> None:
-        """Create a marker file. If the disk is full, the server repeats its acknowledgement after the next Hello."""
-        if self.path.exists():
-            with suppress(OSError):
-                (self.path / name).touch(PRIVATE_FILE)
+        """Create a marker file if possible. A missing marker only causes work to be repeated."""
+        with suppress(OSError):
+            touch(self.path / name)
 
     def lock(self) -> int | None:
         """Lock the directory and return the lock's descriptor, or None if a shim or a pending start holds the lock."""
@@ -164,6 +173,11 @@ class InstanceDirectory:
             return True
         os.close(handle)
         return False
+
+    def wait_for_shim(self) -> None:
+        """Block until no shim holds the lock."""
+        with suppress(FileNotFoundError), (self.path / "lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
 
     def remove(self) -> None:
         remove_or_log(self.path)

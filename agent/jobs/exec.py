@@ -16,14 +16,13 @@ from anyio import to_thread
 from rmctl.agent.containers.runner import EXEC_ID
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.pinning import inherited_affinity
-from rmctl.agent.jobs.watchdog import Watchdog
+from rmctl.agent.jobs.watchdog import EXIT_CANNOT_EXECUTE, WatchedCommand
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
 
 MAX_OUTPUT_BYTES = 512 * 1024
 """The size limit for each of stdout and stderr. Further output is discarded."""
 MAX_TIMEOUT_SECONDS = 600.0
-EXIT_CANNOT_EXECUTE = 126
 CHUNK_BYTES = 65536
 DRAIN_CHUNKS = 16
 """Enough chunks to drain a full pipe after the command exits."""
@@ -56,11 +55,11 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
     """Run a command until it exits or times out, then kill all processes in its session."""
     seconds = min(max(command.timeout_seconds, 0.1), MAX_TIMEOUT_SECONDS)
     try:
-        process, watchdog = await to_thread.run_sync(_spawn, instance, tuple(command.argv))
+        watched = await to_thread.run_sync(_spawn, instance, tuple(command.argv))
     except (OSError, ValueError) as error:
         message = f"{command.argv[0]}: {getattr(error, 'strerror', None) or error}\n"
         return wire.Executed(code=EXIT_CANNOT_EXECUTE, error=message.encode())
-    sinks = (_OutputBuffer(), _OutputBuffer())
+    process, sinks = watched.process, (_OutputBuffer(), _OutputBuffer())
     exited = False
     try:
         with anyio.move_on_after(seconds):
@@ -68,7 +67,7 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
             exited = True
     finally:
         _kill(process)
-        watchdog.release(kill_command=not exited)
+        watched.release(kill_command=not exited)
     code = process.wait()
     output, error_output = (instance.mask.apply(bytes(sink.data)) for sink in sinks)
     if instance.target.missing:
@@ -83,26 +82,14 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
     )
 
 
-def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> tuple[subprocess.Popen[bytes], Watchdog]:
+def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> WatchedCommand:
     target, exec_id = instance.target, uuid.uuid4().hex
-    pipe = subprocess.PIPE
-    watchdog = Watchdog(target.wrapper, f"{EXEC_ID}={exec_id}")
-    try:
-        with inherited_affinity(target.cpus):
-            process = subprocess.Popen(
-                (*target.wrapper, *argv),
-                env={**target.env, EXEC_ID: exec_id},
-                cwd=target.directory,
-                stdin=pipe,
-                stdout=pipe,
-                stderr=pipe,
-                start_new_session=True,
-            )
-    except BaseException:
-        watchdog.release(kill_command=False)
-        raise
-    watchdog.watch(process.pid)
-    return process, watchdog
+    if not target.wrapper:
+        instance.directory.clear_self_contained()  # the shim stops what the command leaves behind when the job ends
+    with inherited_affinity(target.cpus):
+        return WatchedCommand(
+            argv, {**target.env, EXEC_ID: exec_id}, target.directory, target.wrapper, f"{EXEC_ID}={exec_id}"
+        )
 
 
 def _communicate(process: subprocess.Popen[bytes], stdin: bytes, sinks: tuple[_OutputBuffer, _OutputBuffer]) -> None:

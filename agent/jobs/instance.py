@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -97,7 +96,6 @@ class JobInstance:
         self._health = ProbeHealth(
             ready=facts.state == "ready", not_ready=not facts.ready, detail=facts.not_ready_detail
         )
-        self._shim: subprocess.Popen[bytes] | None = None
         self._shim_pidfd: int | None = None
         self._tasks: TaskGroup | None = None
         self._report_lock = anyio.Lock()
@@ -127,9 +125,8 @@ class JobInstance:
         if pinning.cpus and not self.request.image:
             self.target = replace(self.target, env={**self.target.env, **pinning.env}, cpus=pinning.cpus)
 
-    def attach(self, pid: int, shim: subprocess.Popen[bytes] | None) -> None:
-        """Attach to the running job with this PID. `shim` is its parent process, or None for an adopted instance."""
-        self._shim = shim or self._shim
+    def attach(self, pid: int) -> None:
+        """Attach to the running job with this PID."""
         shim_record = self.directory.shim()
         job = self.directory.job()
         if shim_record is not None and self._shim_pidfd is None:
@@ -167,7 +164,7 @@ class JobInstance:
             self._tasks = None  # from here on `stop` must not start `_kill_after`
         self.handover.close()
         await self._remove_container()
-        exit_record = await to_thread.run_sync(determine_exit, self.directory)
+        exit_record = self.directory.exit() or await to_thread.run_sync(determine_exit, self.directory)
         if self._shim_pidfd is not None:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
@@ -204,7 +201,7 @@ class JobInstance:
             await anyio.sleep(WRITE_RETRY_SECONDS)
 
     async def stop(self, cause: ExitCause, reason: str, grace: float) -> None:
-        """Request a stop and persist it before returning. Repeated calls can only shorten the grace period."""
+        """Request a stop that survives an agent restart. Repeated calls can only shorten the grace period."""
         if self.ended.is_set():
             return
         await to_thread.run_sync(self.directory.request_stop, cause, reason, grace)
@@ -260,8 +257,6 @@ class JobInstance:
         elif (shim := self.directory.shim()) is not None and shim.boot_id == boot_id():
             while is_running(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
-        if self._shim is not None:
-            await to_thread.run_sync(self._shim.wait)
 
     def _signal_shim(self) -> None:
         if self._shim_pidfd is not None:

@@ -1,32 +1,29 @@
-"""Spawns the shim that starts a job, and waits for its response."""
+"""Sends a job's start request to a new shim, and waits for its response."""
 
 from __future__ import annotations
 
 import errno
 import json
 import os
-import subprocess
-import sys
+import socket
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.agent.errors import AGENT_FAULT
 from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.fork_client import ForkClient, last_line
 from rmctl.agent.shim.child import SHIM_FAULT
-from rmctl.agent.shim.files import memory_file
+from rmctl.agent.shim.files import PRIVATE_FILE, encode_json, memory_file
+from rmctl.agent.shim.fork_server import CWD_FD, LOCK_FD
 from rmctl.agent.shim.processes import shim_failed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
-CODE = "import sys; sys.path.append(sys.argv[1]); from rmctl.agent.shim.main import main; sys.exit(main(sys.argv[2]))"
-ROOT = str(Path(__file__).absolute().parents[3])
-ISOLATED_PYTHON = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
-"""The command prefix for running Python code with only the standard library."""
-SHIM_COMMAND = (*ISOLATED_PYTHON, CODE, ROOT)
 UMASK = 0o022
 SHIM_ERRORS = "shim.err"
-MAX_ERROR_LENGTH = 500
+MAX_RESPONSE_BYTES = 64 * 1024
 REJECTION_CODES = {
     **dict.fromkeys((errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOEXEC), NO_PROGRAM),
     **dict.fromkeys((errno.ENOTDIR, errno.ELOOP, errno.EISDIR), NO_PROGRAM),
@@ -37,10 +34,9 @@ REJECTION_CODES = {
 
 @dataclass(frozen=True)
 class Launched:
-    """The job is running. The agent must reap its parent process, `shim`."""
+    """The job is running."""
 
     pid: int
-    shim: subprocess.Popen[bytes]
 
 
 @dataclass(frozen=True)
@@ -52,6 +48,7 @@ class NotLaunched:
 
 
 def launch(
+    shims: ForkClient,
     directory: InstanceDirectory,
     *,
     command: tuple[str, ...],
@@ -65,7 +62,7 @@ def launch(
     text: str = "",
     clear: tuple[str, ...] = (),
 ) -> Launched | NotLaunched:
-    """Start a job, and block until it is running or has failed to start.
+    """Start a job, and block until it is running or has failed to start. Raises OSError.
 
     `cwd` is a descriptor of the working directory. `fence` is a file with the deadline at which the job stops if the
     server is unreachable. `output` configures `shim.output.Writer`. `group` is the job's cgroup, and `cpus` its CPU
@@ -80,8 +77,8 @@ def launch(
             "instance": directory.path.name,
             "command": command,
             "env": dict(env),
-            "cwd": cwd,
-            "lock": lock,
+            "cwd": CWD_FD,
+            "lock": LOCK_FD,
             "grace": grace,
             "fence": None if fence is None else str(fence),
             "output": output,
@@ -91,54 +88,56 @@ def launch(
             "input": text,
             "clear": clear,
         }
-        shim = _spawn(directory, request, (lock, cwd))
-        assert shim.stdout is not None
-        with shim.stdout as stdout:
-            line = stdout.readline()
+        if not clear:  # otherwise the job's processes outlive it, because they are the container engine's children
+            directory.set_self_contained()
+        with shims.fork() as channel:
+            _send_request(channel, directory, request, lock, cwd)
+            line = _receive_response(channel)
     finally:
         os.close(lock)
-    return _parse_response(directory, line, command[0], shim)
+    return _parse_response(directory, line, command[0])
 
 
-def _spawn(directory: InstanceDirectory, request: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
-    with (
-        (directory.path / SHIM_ERRORS).open("ab") as errors,
-        os.fdopen(memory_file(json.dumps(request).encode()), "rb") as stdin,
-    ):
-        return subprocess.Popen(
-            (*SHIM_COMMAND, str(directory.path)),
-            stdin=stdin,
-            stdout=subprocess.PIPE,
-            stderr=errors,
-            env={"PATH": os.defpath},
-            pass_fds=pass_fds,
-            start_new_session=True,
-        )
+def _send_request(channel: socket.socket, directory: InstanceDirectory, request: Document, lock: int, cwd: int) -> None:
+    errors = os.open(directory.path / SHIM_ERRORS, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
+    try:
+        stdin = memory_file(encode_json(request))
+        try:
+            socket.send_fds(channel, [os.fsencode(directory.path)], [stdin, errors, lock, cwd])
+        finally:
+            os.close(stdin)
+    finally:
+        os.close(errors)
 
 
-def _parse_response(
-    directory: InstanceDirectory, line: bytes, program: str, shim: subprocess.Popen[bytes]
-) -> Launched | NotLaunched:
+def _receive_response(channel: socket.socket) -> bytes:
+    """Return the shim's response, which is empty if the shim has died."""
+    with suppress(ConnectionError):
+        return channel.recv(MAX_RESPONSE_BYTES)
+    return b""
+
+
+def _parse_response(directory: InstanceDirectory, line: bytes, program: str) -> Launched | NotLaunched:
     try:
         response = json.loads(line)
     except ValueError:
-        shim.wait()
+        directory.wait_for_shim()
         job = directory.job()
         if job is not None:  # it may have run, so its exit is determined like any other
-            return Launched(job.pid, shim)
+            return Launched(job.pid)
         error = last_shim_error(directory)
         return NotLaunched(f"the shim exited before starting the job{f': {error}' if error else ''}")
     if "pid" in response:
-        return Launched(response["pid"], shim)
-    shim.wait()
+        return Launched(response["pid"])
+    directory.wait_for_shim()
     if response["errno"] == SHIM_FAULT:
         return NotLaunched(shim_failed(response["error"]), AGENT_FAULT)
     return NotLaunched(f"{program}: {response['error']}", REJECTION_CODES.get(response["errno"], ""))
 
 
 def last_shim_error(directory: InstanceDirectory) -> str:
-    """Return the last line of the shim's stderr, which names the exception if the shim crashed."""
+    """Return the exception that crashed the shim, or an empty string."""
     try:
-        return (directory.path / SHIM_ERRORS).read_text(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]
+        return last_line((directory.path / SHIM_ERRORS).read_bytes())
     except OSError:
         return ""

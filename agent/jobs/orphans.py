@@ -1,4 +1,4 @@
-"""Finds and stops orphans: instances that are still running after their agent's data directory was lost."""
+"""Finds and stops orphans: instances whose agent's data directory was lost, and the probes of a killed agent."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pathlib import Path
 
 from anyio import sleep, to_thread
 
-from rmctl.agent.shim.processes import MARK, boottime, find_job_processes, marker, signal_each
+from rmctl.agent.jobs.probes import PROBE_ID
+from rmctl.agent.shim.processes import MARK, SHIM_TITLE, boottime, marker, read_environment, scan_processes, signal_each
 from rmctl.agent.start_request import StartRequest
 
-SHIM_MODULE = b"rmctl.agent.shim.main"
 SCAN_SECONDS = 0.05
 
 
@@ -24,19 +24,19 @@ def find_instances() -> dict[str, int | None]:
     """
     instances: dict[str, int | None] = {}
     for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()):
-        command = _read_proc_list(pid, "cmdline")
-        if any(SHIM_MODULE in argument for argument in command):
+        command = _read_command(pid)
+        if any(SHIM_TITLE in argument for argument in command):
             instances[Path(os.fsdecode(command[-1])).name] = pid
-        for variable in _read_proc_list(pid, "environ"):
+        for variable in read_environment(pid):
             if variable.startswith(MARK):
                 instances.setdefault(os.fsdecode(variable.removeprefix(MARK)), None)
     return instances
 
 
-def _read_proc_list(pid: int, name: str) -> list[bytes]:
-    """Read a null-separated list from /proc. It is empty if the process has exited or belongs to another user."""
+def _read_command(pid: int) -> list[bytes]:
+    """Return a process's arguments. There are none if it has exited."""
     try:
-        return Path(f"/proc/{pid}/{name}").read_bytes().rstrip(b"\0").split(b"\0")
+        return Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0").split(b"\0")
     except OSError:
         return []
 
@@ -56,10 +56,13 @@ async def stop_orphans(instances: Collection[str]) -> None:
 
 def _find_processes(instances: Collection[str]) -> list[int]:
     """Return the instances' processes, excluding the shims, which exit once their jobs have."""
-    running = find_instances()
-    return [
-        pid
-        for instance in instances
-        if instance in running
-        for pid in find_job_processes(marker(instance), root=running[instance])
-    ]
+    shims = {pid for instance, pid in find_instances().items() if instance in instances and pid is not None}
+    return scan_processes({*map(marker, instances)}, roots=shims)
+
+
+def kill_leftover_probes(instances: Collection[str]) -> None:
+    """Kill the exec probes that a previous agent was running for these instances. Their shims cannot see them."""
+    prefix = f"{PROBE_ID}=".encode()
+    candidates = scan_processes({*map(marker, instances)}) if instances else []
+    probes = [pid for pid in candidates if any(entry.startswith(prefix) for entry in read_environment(pid))]
+    signal_each(probes, signal.SIGKILL)

@@ -26,6 +26,8 @@ from rmctl.agent.start_request import Probe
 from rmctl.agent.tasks import wait_in_thread
 
 PROBE_TIMEOUT_SECONDS = 5.0
+PROBE_ID = "RM_PROBE"
+"""The environment variable that identifies the processes of an exec probe."""
 KILL_WAIT_SECONDS = 0.05
 """How long to wait for a probe's killed processes to exit before searching for any that left its session."""
 KILL_ATTEMPTS = 20
@@ -149,7 +151,7 @@ class ProbeCommand:
             with inherited_affinity(target.cpus):
                 self.process = subprocess.Popen(
                     (*target.wrapper, *argv),
-                    env={**target.env, "RM_PROBE": self._id},
+                    env={**target.env, PROBE_ID: self._id},
                     cwd=target.directory,
                     stdin=devnull,
                     stdout=devnull,
@@ -172,7 +174,7 @@ class ProbeCommand:
         for _ in range(KILL_ATTEMPTS):
             if self._all_exited(KILL_WAIT_SECONDS):
                 break
-            signal_each(find_job_processes(f"RM_PROBE={self._id}".encode()), signal.SIGKILL)
+            signal_each(find_job_processes(f"{PROBE_ID}={self._id}".encode()), signal.SIGKILL)
         os.close(self._pipe)
 
     def _all_exited(self, seconds: float) -> bool:

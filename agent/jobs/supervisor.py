@@ -21,6 +21,7 @@ from rmctl.agent.jobs import admission, containers, directories, environment, la
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
 from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
@@ -29,7 +30,7 @@ from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
-from rmctl.agent.jobs.orphans import find_instances, stop_orphans
+from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes, stop_orphans
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
@@ -99,6 +100,7 @@ class Supervisor:
         self.job_data = JobData(data, images)
         self._shares = shares
         """The host directories that containers may mount."""
+        self.shims = ForkClient()
         self._table = InstanceTable()
         self._prepared: dict[str, Prepared] = {}
         self._directory_locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()
@@ -145,6 +147,7 @@ class Supervisor:
         self._instances.mkdir(mode=0o700, parents=True, exist_ok=True)
         paths = sorted(self._instances.iterdir())
         await to_thread.run_sync(remove_sockets, self._data, [path.name for path in paths])
+        await to_thread.run_sync(kill_leftover_probes, [path.name for path in paths])
         for path in paths:
             await self._adopt(InstanceDirectory(path))
         for request, prepared in await self._files.prepared.load_all():
@@ -178,7 +181,7 @@ class Supervisor:
                 job=stored.request.job,
                 pid=stored.facts.pid,
             )
-            instance.attach(stored.facts.pid or 0, None)
+            instance.attach(stored.facts.pid or 0)
             self._watch(instance)
         else:
             instance.ended.set()
@@ -282,7 +285,7 @@ class Supervisor:
         if stored is None:
             await self._discard(instance, "internalError", problem)
             return
-        instance.attach(stored.facts.pid or 0, None)
+        instance.attach(stored.facts.pid or 0)
         await instance.change(state="running")
         self._watch(instance)
 
@@ -391,11 +394,15 @@ class Supervisor:
             if instance.owner in lost:
                 await instance.disown()
 
-    def acknowledge_exit(self, instance_id: str) -> None:
-        """Record that the server has stored an instance's exit."""
-        instance = self._table.find(instance_id)
-        if instance is not None:
-            instance.directory.set_exit_acknowledged()
+    async def acknowledge_exits(self, instance_ids: Iterable[str]) -> None:
+        """Record that the server has stored these instances' exits."""
+        instances = list(filter(None, map(self._table.find, instance_ids)))
+
+        def record() -> None:
+            for instance in instances:
+                instance.directory.set_exit_acknowledged()
+
+        await to_thread.run_sync(record)
 
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
@@ -406,15 +413,9 @@ class Supervisor:
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
         request, directory, env = instance.request, instance.directory, prepared.env
-        relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
         await self.job_data.prepare(request)
-        cwd = await to_thread.run_sync(directories.open_directory, self._jobs, request.directory_name, relative_cwd)
+        cwd = await to_thread.run_sync(self._create_directories, instance, prepared)
         try:
-            await to_thread.run_sync(directory.create, request.to_document())
-            await to_thread.run_sync(masking.save_digests, directory.path, prepared.secrets_to_mask, self._key)
-            problem = await to_thread.run_sync(admission.find_taken_port, request.ports, self._address)
-            if problem is not None:
-                return Rejected(PORT_TAKEN, problem)
             if request.cores:
                 await self._pin(instance)
                 env = env | instance.pinning.env
@@ -428,11 +429,12 @@ class Supervisor:
             mounts = await self._files.write(request, directory, prepared.files)
             if request.image:
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
-            else:
+            elif self._cgroup_root:
                 limits = (request.memory_mib, instance.pinning.cpu_list)
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             result = await to_thread.run_sync(
                 lambda: launch(
+                    self.shims,
                     directory,
                     command=containers.RUNNER if runner_input else request.command,
                     env={"RM_INSTANCE": request.instance} if runner_input else env,
@@ -449,11 +451,29 @@ class Supervisor:
         finally:
             os.close(cwd)
         match result:
-            case Launched(pid, shim):
-                instance.attach(pid, shim)
+            case Launched(pid):
+                instance.attach(pid)
                 return Applied(pid)
             case NotLaunched(reason, code):
                 return Rejected(code, reason) if code else Deferred(reason, RETRY_SECONDS)
+
+    def _create_directories(self, instance: JobInstance, prepared: Prepared) -> int:
+        """Check an instance's ports, create its directories, and open its working directory.
+
+        Raises JobRejected and OSError.
+        """
+        request = instance.request
+        relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
+        cwd = directories.open_directory(self._jobs, request.directory_name, relative_cwd)
+        try:
+            if (problem := admission.find_taken_port(request.ports, self._address)) is not None:
+                raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
+            instance.directory.create(request.to_document())
+            masking.save_digests(instance.directory.path, prepared.secrets_to_mask, self._key)
+        except BaseException:
+            os.close(cwd)
+            raise
+        return cwd
 
     async def _pin(self, instance: JobInstance) -> None:
         """Assign CPUs to an instance, and record them before it starts. Raises EngineError and OSError."""

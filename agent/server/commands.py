@@ -108,10 +108,7 @@ class CommandExecutor:
             return Rejected(STOPPED_FIRST, "this instance was already stopped")
         try:
             if entry is None:
-                subject = _subject(command)
-                await to_thread.run_sync(
-                    self._journal.record_command, command.effect_id, kind, command.fingerprint, subject
-                )
+                await self._journal.record_command(command.effect_id, kind, command.fingerprint, _subject(command))
         except OSError as error:
             if kind == "stop":  # the job may be filling the disk, and a stop is safe to repeat without the journal
                 await self._dispatch(command)
@@ -121,7 +118,7 @@ class CommandExecutor:
         outcome = await self._dispatch(command)
         if not isinstance(outcome, Deferred):
             try:
-                await to_thread.run_sync(self._journal.record_result, command.effect_id, outcome)
+                await self._journal.record_result(command.effect_id, outcome)
             except OSError as error:
                 return _journal_write_failed(error)
         return outcome

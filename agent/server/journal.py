@@ -1,25 +1,26 @@
 """The agent's write-ahead journal of commands, their results, and unacknowledged reports.
 
-Each line is a record in the form `crc32 json`, and is synced to disk before the agent acts on it. An incomplete last
-line is discarded; any other corrupt line is skipped and saved to a separate file. Writes block, so call them from a
-worker thread. Lookups are thread-safe and never wait for the disk.
+Each line is a record in the form `crc32 json`, and is synced to disk before the agent acts on it. Records that arrive
+during a sync share the next one. An incomplete last line is discarded; any other corrupt line is skipped and saved to a
+separate file. Use the journal only from the event loop. It writes in a worker thread, so lookups never block.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import threading
 import zlib
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
-from json import dumps, loads
+from json import loads
 from pathlib import Path
 
+import anyio
 import structlog
+from anyio import to_thread
 
-from rmctl.agent.shim.files import PRIVATE_FILE
+from rmctl.agent.shim.files import PRIVATE_FILE, encode_json
 from rmctl.agent.shim.files import replace as replace_file
 from rmctl.agent.start_request import FinalOutcome, outcome_from_document, to_document
 from rmctl.resources.canonical_json import Document
@@ -41,6 +42,14 @@ class Entry:
     result: FinalOutcome | None = None
 
 
+@dataclass
+class Batch:
+    """The records that share one sync, and the error if it failed."""
+
+    records: list[Document] = field(default_factory=list)
+    error: OSError | None = None
+
+
 class Journal:
     """The journal file and its in-memory state.
 
@@ -53,10 +62,10 @@ class Journal:
         self._path = path
         self._max_commands = max_commands
         self._compact_bytes = self._compact_at = compact_bytes
-        self._write_lock = threading.Lock()
-        """Serializes writers, and is held during disk I/O."""
-        self._state_lock = threading.Lock()
-        """Held during lookups, and by the writer while it updates the fields below."""
+        self._next_batch = Batch()
+        self._write_lock = anyio.Lock()
+        self._thread = anyio.CapacityLimiter(1)
+        """Keeps writes from waiting behind job starts in the shared thread pool."""
         self._commands: dict[str, Entry] = {}
         self._effects: dict[tuple[str, str], str] = {}
         """The latest effect for each command kind and instance."""
@@ -64,77 +73,87 @@ class Journal:
         self.last_report = 0
         self.corrupt_lines: list[bytes] = []
         self._load()
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
-        self._compact()
+        self._last_numbered = self.last_report
+        """Like `last_report`, but includes the reports that are waiting for a sync."""
+        self._file = JournalFile(path)
+        self._rewrite(self._snapshot())
 
     def find(self, effect: str) -> Entry | None:
-        with self._state_lock:
-            return self._commands.get(effect)
+        return self._commands.get(effect)
 
     def was_stopped(self, instance: str) -> bool:
         """Return True if a stop was recorded for this instance, in which case a later start must be rejected."""
-        with self._state_lock:
-            return ("stop", instance) in self._effects
+        return ("stop", instance) in self._effects
 
     def start_of(self, instance: str) -> str:
         """Return the ID of the effect that started this instance, or an empty string."""
-        with self._state_lock:
-            return self._effects.get(("start", instance), "")
+        return self._effects.get(("start", instance), "")
 
     def reports_after(self, seq: int) -> list[tuple[int, Document]]:
         """Return the reports with sequence numbers greater than `seq`, in order."""
-        with self._state_lock:
-            return list(takewhile(lambda report: report[0] > seq, reversed(self._reports.items())))[::-1]
+        return list(takewhile(lambda report: report[0] > seq, reversed(self._reports.items())))[::-1]
 
-    def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
-        """Record a command before it is executed. Raises OSError if the disk is full."""
-        record = {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}
-        with self._write_lock:
-            self._commit(record)
+    async def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
+        """Record a command before it is executed. Raises OSError if it may not be on disk."""
+        await self._commit(
+            {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}
+        )
 
-    def record_result(self, effect: str, result: FinalOutcome) -> None:
-        with self._write_lock:
-            self._commit({"t": "result", "effect": effect, "result": to_document(result)})
+    async def record_result(self, effect: str, result: FinalOutcome) -> None:
+        await self._commit({"t": "result", "effect": effect, "result": to_document(result)})
 
-    def add_report(self, body: Document) -> int:
-        """Store a report and return its sequence number. On a full disk, keep it in memory and raise OSError."""
-        with self._write_lock:
-            record = {"t": "report", "seq": self.last_report + 1, "body": body}
-            try:
-                self._commit(record)
-            except OSError:
-                self._apply(record)
-                raise
-            return self.last_report
+    async def add_report(self, body: Document) -> int:
+        """Store a report and return its sequence number. If that fails, keep it in memory and raise OSError."""
+        seq = self._last_numbered = self._last_numbered + 1
+        await self._commit({"t": "report", "seq": seq, "body": body})
+        return seq
 
     def acknowledge(self, seq: int) -> list[Document]:
-        """Drop the reports up to `seq`, which the server has stored, and return them."""
-        with self._write_lock:
-            done = dict(takewhile(lambda report: report[0] <= seq, self._reports.items()))
-            if done:
-                self._commit({"t": "acknowledged", "seq": max(done)})
-            return list(done.values())
+        """Drop the reports up to `seq`, which the server has stored, and return them.
+
+        This reaches the disk with the next sync. If it is lost, the next Welcome acknowledges the reports again.
+        """
+        done = dict(takewhile(lambda report: report[0] <= seq, self._reports.items()))
+        if done:
+            record = {"t": "acknowledged", "seq": max(done)}
+            self._apply(record)
+            self._next_batch.records.append(record)
+        return list(done.values())
 
     def close(self) -> None:
-        os.close(self._file)
+        self._file.close()
 
-    def _commit(self, record: Document) -> None:
-        """Sync a record to disk, then apply it. Compaction runs last, because it snapshots the in-memory state."""
-        line = _encode_record(record)
-        size = os.fstat(self._file).st_size
+    async def _commit(self, record: Document) -> None:
+        """Add a record to the next batch, and wait for its sync. The first caller to get the lock writes the batch."""
+        batch = self._next_batch
+        batch.records.append(record)
+        with anyio.CancelScope(shield=True):  # the batch has other callers' records
+            async with self._write_lock:
+                if batch is self._next_batch:
+                    self._next_batch = Batch()
+                    await self._write(batch)
+        if batch.error is not None:
+            raise batch.error
+
+    async def _write(self, batch: Batch) -> None:
+        """Sync a batch to disk, then apply it. Compaction runs last, because it snapshots the in-memory state."""
+        batch.error = OSError(errno.EIO, "the journal write was interrupted")  # in case of any other exception
         try:
-            _write(self._file, line)
-            os.fdatasync(self._file)
-        except OSError:
-            os.ftruncate(self._file, size)
-            raise
-        self._apply(record)
-        if size + len(line) > self._compact_at:
+            if self._file.needs_rewrite:
+                await self._compact()
+            await to_thread.run_sync(self._file.append, _encode_records(batch.records), limiter=self._thread)
+            batch.error = None
+        except OSError as error:
+            batch.error = error
+        for record in batch.records:
+            if batch.error is None or record["t"] == "report":
+                self._apply(record)
+        if batch.error is None and self._file.size > self._compact_at:
             try:
-                self._compact()
+                await self._compact()
             except OSError as error:
                 log.warning("cannot compact the journal; retrying later", error=str(error))
-                self._compact_at = size + self._compact_bytes
+                self._compact_at = self._file.size + self._compact_bytes
 
     def _load(self) -> None:
         if self._path.exists():
@@ -152,48 +171,88 @@ class Journal:
 
     def _apply(self, record: Document) -> None:
         """Apply a new or replayed record to the in-memory state."""
-        with self._state_lock:
-            match record:
-                case {"t": "journal", "last": int(last)}:
-                    self.last_report = max(last, self.last_report)
-                case {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}:
-                    self._commands[effect] = Entry(kind, fingerprint, instance)
-                    self._effects[kind, instance] = effect
-                case {"t": "result", "effect": effect, "result": result} if effect in self._commands:
-                    self._commands[effect] = replace(self._commands[effect], result=outcome_from_document(result))
-                case {"t": "report", "seq": int(seq), "body": body}:
-                    self._reports[seq] = body
-                    self.last_report = max(self.last_report, seq)
-                case {"t": "acknowledged", "seq": int(seq)}:
-                    for number in list(takewhile(lambda number: number <= seq, self._reports)):
-                        del self._reports[number]
+        match record:
+            case {"t": "journal", "last": int(last)}:
+                self.last_report = max(last, self.last_report)
+            case {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}:
+                self._commands[effect] = Entry(kind, fingerprint, instance)
+                self._effects[kind, instance] = effect
+            case {"t": "result", "effect": effect, "result": result} if effect in self._commands:
+                self._commands[effect] = replace(self._commands[effect], result=outcome_from_document(result))
+            case {"t": "report", "seq": int(seq), "body": body}:
+                self._reports[seq] = body
+                self.last_report = max(self.last_report, seq)
+            case {"t": "acknowledged", "seq": int(seq)}:
+                for number in list(takewhile(lambda number: number <= seq, self._reports)):
+                    del self._reports[number]
 
-    def _compact(self) -> None:
-        """Rewrite the file with only the most recent commands and the unacknowledged reports."""
+    async def _compact(self) -> None:
+        await to_thread.run_sync(self._rewrite, self._snapshot(), limiter=self._thread)
+
+    def _snapshot(self) -> Iterator[Document]:
+        """Drop all but the most recent commands, and return records that any thread can read."""
         completed = [effect for effect, entry in self._commands.items() if entry.result is not None]
         incomplete = [effect for effect, entry in self._commands.items() if entry.result is None]
         expired = {*completed[: -self._max_commands], *incomplete[: -self._max_commands]}
-        commands = {effect: entry for effect, entry in self._commands.items() if effect not in expired}
-        effects = {(entry.kind, entry.instance): effect for effect, entry in commands.items()}
-        with self._state_lock:
-            self._commands, self._effects = commands, effects
-        data = b"".join(_encode_record(record) for record in self._records())
+        self._commands = {effect: entry for effect, entry in self._commands.items() if effect not in expired}
+        self._effects = {(entry.kind, entry.instance): effect for effect, entry in self._commands.items()}
+        return _records(self.last_report, dict(self._commands), dict(self._reports))
+
+    def _rewrite(self, records: Iterable[Document]) -> None:
+        self._file.replace(_encode_records(records))
+        self._compact_at = max(self._compact_bytes, 2 * self._file.size)
+
+
+class JournalFile:
+    """The open file. Its methods block, and raise OSError.
+
+    After a failed sync, the kernel may have discarded the data and still report success for the next sync. The file
+    is then not appended to until it has been replaced, which `needs_rewrite` indicates.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
+        self.size = os.fstat(self._handle).st_size
+        self.needs_rewrite = False
+
+    def append(self, data: bytes) -> None:
+        """Append and sync. A full disk needs no rewrite, for which there would be no space."""
+        self.needs_rewrite = True
+        try:
+            _write(self._handle, data)
+        except OSError:
+            os.ftruncate(self._handle, self.size)
+            self.needs_rewrite = False
+            raise
+        os.fdatasync(self._handle)
+        self.size += len(data)
+        self.needs_rewrite = False
+
+    def replace(self, data: bytes) -> None:
         try:
             replace_file(self._path, data)
-        finally:  # a failure may come after the rename
-            replaced, self._file = self._file, os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-            os.close(replaced)
-        self._compact_at = max(self._compact_bytes, 2 * len(data))
+        except OSError:
+            self.needs_rewrite |= os.fstat(self._handle).st_nlink == 0  # it failed after the rename
+            raise
+        self.needs_rewrite = True
+        replaced, self._handle = self._handle, os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+        os.close(replaced)
+        self.size, self.needs_rewrite = len(data), False
 
-    def _records(self) -> Iterator[Document]:
-        yield {"t": "journal", "last": self.last_report}
-        for effect, entry in self._commands.items():
-            fields = {"kind": entry.kind, "fingerprint": entry.fingerprint, "instance": entry.instance}
-            yield {"t": "command", "effect": effect} | fields
-            if entry.result is not None:
-                yield {"t": "result", "effect": effect, "result": to_document(entry.result)}
-        for seq, body in self._reports.items():
-            yield {"t": "report", "seq": seq, "body": body}
+    def close(self) -> None:
+        os.close(self._handle)
+
+
+def _records(last_report: int, commands: Mapping[str, Entry], reports: Mapping[int, Document]) -> Iterator[Document]:
+    yield {"t": "journal", "last": last_report}
+    for effect, entry in commands.items():
+        fields = {"kind": entry.kind, "fingerprint": entry.fingerprint, "instance": entry.instance}
+        yield {"t": "command", "effect": effect} | fields
+        if entry.result is not None:
+            yield {"t": "result", "effect": effect, "result": to_document(entry.result)}
+    for seq, body in reports.items():
+        yield {"t": "report", "seq": seq, "body": body}
 
 
 def _write(handle: int, data: bytes) -> None:
@@ -201,9 +260,8 @@ def _write(handle: int, data: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _encode_record(record: Document) -> bytes:
-    text = dumps(record, separators=(",", ":")).encode()
-    return b"%08x %s\n" % (zlib.crc32(text), text)
+def _encode_records(records: Iterable[Document]) -> bytes:
+    return b"".join(b"%08x %s\n" % (zlib.crc32(text), text) for text in map(encode_json, records))
 
 
 def _decode_record(line: bytes) -> Document | None:

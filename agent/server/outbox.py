@@ -8,7 +8,6 @@ from dataclasses import asdict
 
 import anyio
 import structlog
-from anyio import to_thread
 
 from rmctl.agent.server.journal import Journal
 from rmctl.api.proto import agent_pb2 as wire
@@ -28,7 +27,6 @@ class Outbox:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._numbering = anyio.Lock()
         self._results: deque[wire.Result] = deque()
         self._tails: deque[wire.LogTail] = deque()
         self._sent = 0
@@ -39,13 +37,10 @@ class Outbox:
     async def report(self, facts: Instance) -> None:
         """Journal and send a report. If the disk is full, send it anyway, since the next Hello repeats its content."""
         body = {"effect": self._journal.start_of(facts.id), "instance": asdict(facts)}
-        async with self._numbering:
-            try:
-                await to_thread.run_sync(self._journal.add_report, body)
-            except OSError as error:
-                log.warning(
-                    "cannot write a report to the journal; sending it anyway", instance=facts.id, error=str(error)
-                )
+        try:
+            await self._journal.add_report(body)
+        except OSError as error:
+            log.warning("cannot write a report to the journal; sending it anyway", instance=facts.id, error=str(error))
         self._notify()
 
     def add_result(self, result: wire.Result) -> None:

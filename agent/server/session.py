@@ -179,7 +179,7 @@ class Session:
                 recover = partial(self._recover, down.command)
                 self._work.start_soon(partial(supervised, self._execute, down.command, recover=recover))
             case "ack":
-                await self._receive_ack(down.ack)
+                self._receive_ack(down.ack)
 
     async def _handle_restore(self, welcome: wire.Welcome) -> None:
         try:
@@ -195,7 +195,7 @@ class Session:
         self._welcome = welcome
         self._acknowledge_heartbeat(0)
         self._on_welcome(welcome)
-        await to_thread.run_sync(self._acknowledge_reports, welcome.report_seq)
+        self._acknowledge_reports(welcome.report_seq)
         self._parts.tails.rewind()
         self._parts.outbox.rewind(welcome.report_seq)
         for instance in set(welcome.superseded) - self._parts.supervisor.orphans:
@@ -225,13 +225,13 @@ class Session:
         if not self._closed:
             self._parts.outbox.add_result(result)
 
-    async def _receive_ack(self, ack: wire.Ack) -> None:
+    def _receive_ack(self, ack: wire.Ack) -> None:
         if ack.heartbeat:
             self._acknowledge_heartbeat(ack.heartbeat)
             if self._notice is not None and ack.heartbeat >= self._notice[0]:
                 self._parts.outbox.acknowledge_notice(self._notice[1])
         if ack.seq:
-            await to_thread.run_sync(self._acknowledge_reports, ack.seq)
+            self._acknowledge_reports(ack.seq)
         if ack.unneeded_images:
             self._parts.images.remove(ack.unneeded_images)
         if ack.log_tail:
@@ -247,14 +247,10 @@ class Session:
                 log.warning("cannot write the fence; jobs with onDisconnect: stop will be stopped", error=str(error))
 
     def _acknowledge_reports(self, seq: int) -> None:
-        try:
-            bodies = self._parts.journal.acknowledge(seq)
-        except OSError as error:
-            log.warning("cannot write an acknowledgement to the journal", error=str(error))
-            return
-        for facts in map(instance_of, bodies):
-            if not facts.alive:
-                self._parts.supervisor.acknowledge_exit(facts.id)
+        """Drop the stored reports without waiting for the disk, which would delay the heartbeats' acknowledgements."""
+        reports = map(instance_of, self._parts.journal.acknowledge(seq))
+        if exited := [facts.id for facts in reports if not facts.alive]:
+            self._work.start_soon(supervised, self._parts.supervisor.acknowledge_exits, exited)
 
 
 def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:

@@ -5,19 +5,33 @@ Like every module that the shim imports, this one uses only the standard library
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
-import signal
 import time
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.files import memory_file, replace_json
-from rmctl.agent.shim.processes import boottime, find_job_processes, marker, signal_each, start_time
+from rmctl.agent.shim.files import memory_file, read_to_end, replace_json
+from rmctl.agent.shim.native import die_with_parent, signal
+from rmctl.agent.shim.processes import (
+    SELF_CONTAINED,
+    boottime,
+    find_job_processes,
+    list_descendants,
+    marker,
+    signal_each,
+    start_time,
+)
 
-PR_SET_PDEATHSIG = 1
+HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGCHLD)
+IGNORED_SIGNALS = (signal.SIGINT, signal.SIGHUP)
+SIGNALS_TO_RESET = (
+    *HANDLED_SIGNALS,
+    *IGNORED_SIGNALS,
+    *(number for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN),
+)
+"""The signals whose disposition a job must not inherit: the shim's, the interpreter's, and any inherited ones."""
 FAILED_TO_RUN = 127
 SHIM_FAULT = 0
 """Reported instead of an errno if the failure is in the shim rather than in the job's program."""
@@ -40,6 +54,7 @@ class Child:
         self.cause: str | None = None
         self.reason = ""
         self.kill_at: float | None = None
+        self._has_children = True
         self.output, self._output_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self.output, False)
 
@@ -60,8 +75,8 @@ class Child:
         with suppress(BrokenPipeError):  # the child has already failed, and reports why
             os.write(gate_end, b"g")
         os.close(gate_end)
-        with os.fdopen(failure, "rb") as pipe:
-            report = pipe.read().decode(errors="replace")
+        report = read_to_end(failure).decode(errors="replace")
+        os.close(failure)
         if not report:
             return None
         os.waitpid(self.pid, 0)
@@ -81,8 +96,8 @@ class Child:
 
     def _set_up(self) -> None:
         os.setsid()
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+        die_with_parent()
+        for number in SIGNALS_TO_RESET:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         os.umask(self._request["umask"])
@@ -96,10 +111,9 @@ class Child:
 
     def _execute(self) -> str:
         """Execute the job's program. Returns only on failure, with the errno and message."""
-        command = self._request["command"]
         try:
             os.fchdir(self._request["cwd"])
-            os.execvpe(command[0], command, self._request["env"])  # noqa: S606
+            _exec(self._request["command"], self._request["env"])
         except OSError as error:
             return f"{error.errno} {error.strerror}"
         except ValueError as error:
@@ -109,7 +123,8 @@ class Child:
         """Record why the job is ending. `cause` is empty if an older agent supplied only a reason."""
         self.cause, self.reason = cause, reason
         with suppress(OSError):  # the job must stop regardless, and exit.json repeats the reason
-            replace_json(os.path.join(self._directory, "cause.json"), {"cause": cause, "reason": reason})
+            record = {"cause": cause, "reason": reason}
+            replace_json(os.path.join(self._directory, "cause.json"), record, sync="content")
 
     def stop(self, grace: float) -> None:
         """Send SIGTERM now and SIGKILL after `grace` seconds. A later call can shorten the grace period."""
@@ -130,6 +145,7 @@ class Child:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
+                self._has_children = False
                 return
             if pid == 0:
                 return
@@ -138,8 +154,27 @@ class Child:
                 self.ended = (time.time(), boottime())
 
     def list_processes(self) -> list[int]:
-        """Return all of the job's running processes, including the main process if it has not exited."""
-        return find_job_processes(self._mark, session=self.pid, root=os.getpid())
+        """Return the job's remaining processes, including the main process if it has not exited.
+
+        The shim is a subreaper, so it has no descendants once it has no children. Other processes are only searched
+        for if the job may have some, such as a container's or those of an `exec` command.
+        """
+        if not os.path.exists(os.path.join(self._directory, SELF_CONTAINED)):
+            return find_job_processes(self._mark, session=self.pid, root=os.getpid())
+        return list_descendants(os.getpid()) if self._has_children else []
+
+
+def _exec(command: list[str], env: dict[str, str]) -> NoReturn:
+    """Behave like `os.execvpe`, which would import a module."""
+    program = command[0]
+    directories = [""] if "/" in program else env.get("PATH", os.defpath).split(":")
+    errors = []
+    for directory in directories:
+        try:
+            os.execve(f"{directory}/{program}" if directory else program, command, env)  # noqa: S606
+        except OSError as error:
+            errors.append(error)
+    raise next((error for error in errors if error.errno not in (errno.ENOENT, errno.ENOTDIR)), errors[-1])
 
 
 def open_stdin(request: dict[str, Any]) -> int:

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Collection
+from functools import cache
 from typing import NamedTuple
+
+from rmctl.agent.shim.files import read_bytes
 
 STOPPED = "stopped as asked"
 SUPERSEDED = "a newer instance took over"
@@ -17,6 +21,11 @@ SHIM_LOST = "its shim was killed"
 RESTARTED = "node restarted"
 MARK = b"RM_INSTANCE="
 """The environment variable that holds the instance ID. All of a job's processes inherit it."""
+SHIM_TITLE = b"rmctl.agent.shim.main"
+"""Part of every shim's command line, whose last argument ends with the instance ID."""
+SELF_CONTAINED = "self-contained"
+"""A marker file in the instance directory. While it exists, all of the job's processes descend from its shim."""
+KERNEL_LISTS_CHILDREN = os.path.exists("/proc/thread-self/children")
 
 
 class ProcessStat(NamedTuple):
@@ -33,15 +42,19 @@ def boottime() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+@cache
 def boot_id() -> str:
-    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-        return file.read().strip()
+    return read_bytes("/proc/sys/kernel/random/boot_id").decode().strip()
+
+
+def read_stat_fields(pid: int | str) -> list[bytes]:
+    """Return the fields of /proc/PID/stat that follow the program name. Raises OSError."""
+    return read_bytes(f"/proc/{pid}/stat").rpartition(b")")[2].split()
 
 
 def stat(pid: int) -> ProcessStat | None:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rsplit(b")", 1)[1].split()
+        fields = read_stat_fields(pid)
         return ProcessStat(fields[0].decode(), int(fields[1]), int(fields[3]), int(fields[19]))
     except (OSError, IndexError):
         return None
@@ -77,39 +90,77 @@ def marker(instance: str) -> bytes:
     return MARK + os.fsencode(instance)
 
 
-def has_marker(pid: int, mark: bytes) -> bool:
+def read_environment(pid: int) -> list[bytes]:
+    """Return a process's NAME=VALUE entries. There are none if it has exited or belongs to another user."""
     try:
-        with open(f"/proc/{pid}/environ", "rb") as file:
-            return mark in file.read().split(b"\0")
+        return read_bytes(f"/proc/{pid}/environ").split(b"\0")
     except OSError:
-        return False
+        return []
 
 
 def find_job_processes(mark: bytes, *, session: int | None = None, root: int | None = None) -> list[int]:
     """Return a job's running processes: those that have its marker, are in its session, or descend from `root`.
 
-    `root` is the PID of the job's shim. The result excludes both the shim and the calling process.
+    `root` is the PID of the job's shim. This reads every process on the machine; see `list_descendants`.
     """
-    processes = {int(name): process for name in os.listdir("/proc") if name.isdigit() and (process := stat(int(name)))}
+    return scan_processes({mark}, session=session, roots=() if root is None else (root,))
+
+
+def scan_processes(marks: set[bytes], *, session: int | None = None, roots: Collection[int] = ()) -> list[int]:
+    """Like `find_job_processes`, for any number of jobs. The result excludes the roots and the calling process."""
+    processes = _read_all_processes()
+    excluded = {*roots, os.getpid()}
     return [
         pid
         for pid, process in processes.items()
         if process.state not in "ZX"
-        and pid not in (root, os.getpid())
+        and pid not in excluded
         and (
             process.session == session
-            or has_marker(pid, mark)
-            or (root is not None and _descends(pid, root, processes))
+            or not marks.isdisjoint(read_environment(pid))
+            or (roots and _descends(pid, roots, processes))
         )
     ]
 
 
-def _descends(pid: int, root: int, processes: dict[int, ProcessStat]) -> bool:
+def list_descendants(root: int) -> list[int]:
+    """Return a process's descendants, including zombies. It can miss a process that forks or is reparented."""
+    if not KERNEL_LISTS_CHILDREN:
+        processes = _read_all_processes()
+        return [pid for pid in processes if _descends(pid, (root,), processes)]
+    descendants: set[int] = set()
+    parents = [root]
+    while parents:
+        children = _list_children(parents.pop()) - descendants
+        descendants |= children
+        parents += children
+    return sorted(descendants)
+
+
+def _list_children(pid: int) -> set[int]:
+    try:
+        threads = os.listdir(f"/proc/{pid}/task")
+    except OSError:
+        return set()
+    children: set[int] = set()
+    for thread in threads:
+        try:
+            children.update(map(int, read_bytes(f"/proc/{pid}/task/{thread}/children").split()))
+        except OSError:
+            continue
+    return children
+
+
+def _read_all_processes() -> dict[int, ProcessStat]:
+    return {int(name): process for name in os.listdir("/proc") if name.isdigit() and (process := stat(int(name)))}
+
+
+def _descends(pid: int, roots: Collection[int], processes: dict[int, ProcessStat]) -> bool:
     seen: set[int] = set()
     while pid in processes and pid not in seen:
         seen.add(pid)
         pid = processes[pid].parent
-        if pid == root:
+        if pid in roots:
             return True
     return False
 

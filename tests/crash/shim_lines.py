@@ -58,10 +58,9 @@ def arm(counter: str, kill_at: int) -> None:
 
 def startup_code(counter: str, kill_at: int) -> str:
     """Return code for an agent to run at startup to trace its shims. If `kill_at` is 0, it only counts lines."""
-    begin = "from rmctl.agent.shim.main import main;"
-    arming = f"from tests.crash.shim_lines import arm; arm({counter!r}, {kill_at}); {begin}"
+    traced = f"lambda directory: arm({counter!r}, {kill_at}) or main.main(directory)"
+    serve = f"from tests.crash.shim_lines import arm; fork_server.serve({traced})"
     return (
-        "import rmctl.agent.jobs.launch as launching\n"
-        f"code = launching.CODE.replace({begin!r}, {arming!r})\n"
-        "launching.SHIM_COMMAND = tuple(code if word == launching.CODE else word for word in launching.SHIM_COMMAND)\n"
+        "from rmctl.agent.jobs import fork_client\n"
+        f"fork_client.CODE = fork_client.CODE.replace('fork_server.serve(main.main)', {serve!r})\n"
     )

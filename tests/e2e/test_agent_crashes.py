@@ -18,13 +18,13 @@ COUNTED = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 BEFORE_THE_SHIM = """
 import os
 from rmctl.agent.jobs import launch
-launch._spawn = lambda *_: os.kill(os.getpid(), 9)
+launch._send_request = lambda *_: os.kill(os.getpid(), 9)
 """
 AFTER_THE_SHIM = """
 import os
 from rmctl.agent.jobs import launch
-spawn = launch._spawn
-launch._spawn = lambda *args: (spawn(*args), os.kill(os.getpid(), 9))
+send = launch._send_request
+launch._send_request = lambda *args: (send(*args), os.kill(os.getpid(), 9))
 """
 AFTER_THE_START_REQUEST = """
 import os

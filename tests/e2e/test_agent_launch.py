@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
 from pathlib import Path
 
 import pytest
 
 from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
@@ -21,7 +23,8 @@ def start(path: Path, *command: str, fence: Path | None = None) -> tuple[Instanc
     output = {"folder": str(path / "output"), "keep": 2**20, "facts": {}, "secrets": []}
     env = {"PATH": os.defpath}
     try:
-        return directory, launch(directory, command=command, env=env, cwd=cwd, grace=1, fence=fence, output=output)
+        result = launch(ForkClient(), directory, command=command, env=env, cwd=cwd, grace=1, fence=fence, output=output)
+        return directory, result
     finally:
         os.close(cwd)
 
@@ -49,8 +52,8 @@ def test_a_locked_instance_is_not_started_again(tmp_path: Path):
         assert start(tmp_path, "touch", "again")[1] == NotLaunched("this instance is already being started")
     finally:
         directory.request_stop("stopped", "stopped as asked", 0)
-        first.shim.terminate()
-        first.shim.wait()
+        os.kill(directory.shim().pid, signal.SIGTERM)
+        directory.wait_for_shim()
     exit_status = directory.exit()
     assert exit_status is not None
     assert (exit_status.signal, exit_status.reason, directory.is_shim_running(), (tmp_path / "again").exists()) == (

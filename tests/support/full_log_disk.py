@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
 from tests.support.full_disk import Disk
 from tests.support.waiting import until
@@ -37,7 +38,7 @@ def main(directory: Path) -> dict[str, object]:
     output = {"folder": str(directory / "disk" / "output"), "keep": 2**26, "facts": facts, "secrets": [SECRET]}
     cwd = os.open(directory, os.O_RDONLY)
     command = (sys.executable, "-c", WRITER)
-    job = launch(instance, command=command, env={}, cwd=cwd, grace=1, fence=None, output=output)
+    job = launch(ForkClient(), instance, command=command, env={}, cwd=cwd, grace=1, fence=None, output=output)
     assert isinstance(job, Launched), job
     until((directory / "written").exists)
     disk.fill()
@@ -45,7 +46,7 @@ def main(directory: Path) -> dict[str, object]:
     until((directory / "went-on").exists)
     disk.free()
     (directory / "free").touch()
-    job.shim.wait()
+    instance.wait_for_shim()
     end = instance.exit()
     text = b"".join(file.path.read_bytes() for file in logs.list_files(directory / "disk" / "output")).decode()
     lines = text.splitlines()

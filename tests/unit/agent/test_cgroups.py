@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
 from rmctl.agent.shim import cgroups
 
@@ -111,6 +112,7 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     command = ("sh", "-c", f"kill -{number.value} $$")
     output = {"folder": str(tmp_path / "logs"), "keep": 1 << 20, "secrets": [], "facts": {}}
     started = launch(
+        ForkClient(),
         directory,
         command=command,
         env={"PATH": os.defpath},
@@ -122,7 +124,7 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     )
     os.close(cwd)
     assert isinstance(started, Launched)
-    started.shim.wait()
+    directory.wait_for_shim()
     exit_status = directory.exit()
     assert exit_status is not None
     assert ((group / "cgroup.procs").read_text(), exit_status.signal, exit_status.reason) == ("0", number, reason)

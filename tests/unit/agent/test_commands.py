@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 
 
 class FullJournal(Journal):
-    def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
+    async def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
 

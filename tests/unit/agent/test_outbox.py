@@ -43,7 +43,7 @@ async def test_a_reconnect_resends_reports_and_drops_results_and_log_tails(tmp_p
 
 async def test_a_report_names_the_effect_that_started_its_instance(tmp_path: Path):
     journal = Journal(tmp_path / "journal")
-    journal.record_command("u:start/1/1", "start", "f", "i")
+    await journal.record_command("u:start/1/1", "start", "f", "i")
     outbox = Outbox(journal)
     await outbox.report(an_instance("running"))
     [up] = outbox.take()

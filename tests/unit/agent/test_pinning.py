@@ -126,7 +126,7 @@ class Node:
     async def stop_jobs(self) -> None:
         await to_thread.run_sync(lambda: stop_all(self._data, grace=0))
         for instance in self._abandoned:
-            await instance.run()  # reaps its shim
+            await instance.run()  # closes its descriptors
 
 
 @pytest.fixture

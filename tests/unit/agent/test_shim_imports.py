@@ -5,12 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from rmctl.agent.jobs.launch import SHIM_COMMAND
+from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
 
 
 def test_the_shim_loads_the_standard_library_only():
-    code = "import sys; sys.path.append(sys.argv[1]); import rmctl.agent.shim.main; print(*sys.modules)"
-    result = subprocess.run([*SHIM_COMMAND[:-2], code, SHIM_COMMAND[-1]], capture_output=True, text=True, check=True)
+    imports = "from rmctl.agent.shim import fork_server, main"
+    code = f"import sys; sys.path.append(sys.argv[1]); {imports}; print(*sys.modules)"
+    result = subprocess.run([*ISOLATED_PYTHON, code, ROOT], capture_output=True, text=True, check=True)
     roots = {name.partition(".")[0] for name in result.stdout.split()}
     assert roots - set(sys.stdlib_module_names) - {"__main__"} == {"rmctl"}
 

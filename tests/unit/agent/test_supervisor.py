@@ -18,6 +18,7 @@ from rmctl.agent.errors import AGENT_FAULT, root_cause
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import NotLaunched, launch
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import CommandExecutor
@@ -137,7 +138,9 @@ async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(t
 def test_a_shim_error_before_the_job_starts_is_reported_as_an_agent_fault(tmp_path: Path) -> None:
     directory, cwd = InstanceDirectory(tmp_path), os.open(tmp_path, os.O_RDONLY)
     try:
-        result = launch(directory, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800")
+        result = launch(
+            ForkClient(), directory, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800"
+        )
     finally:
         os.close(cwd)
     assert isinstance(result, NotLaunched)

@@ -1,0 +1,143 @@
+"""The agent's side of the fork server: starts it, requests shims from it, and replaces it if it fails."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import subprocess
+import sys
+import threading
+import weakref
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from rmctl.agent.shim.files import memory_file
+from rmctl.agent.shim.fork_server import FORKED
+
+ROOT = str(Path(__file__).absolute().parents[3])
+ISOLATED_PYTHON = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
+"""The command prefix for running Python code with only the standard library."""
+CODE = """\
+import sys
+sys.path.append(sys.argv[1])
+from rmctl.agent.shim import fork_server, main
+fork_server.serve(main.main)
+"""
+TITLE_PADDING = " " * 256
+"""An unused argument, which leaves space for an instance directory in each shim's command line."""
+ENVIRONMENT = {"PATH": os.defpath, "LD_BIND_NOW": "1"}
+"""With lazy binding, every shim would resolve the same symbols again."""
+FORK_TIMEOUT_SECONDS = 10.0
+MAX_ERROR_BYTES = 64 * 1024
+MAX_ERROR_LENGTH = 500
+
+log = structlog.get_logger()
+
+
+class ForkClient:
+    """Provides idle shims. Thread-safe. The fork server runs until this object is garbage collected, or until exit."""
+
+    def __init__(self, timeout_seconds: float = FORK_TIMEOUT_SECONDS) -> None:
+        self._timeout_seconds = timeout_seconds
+        self._lock = threading.Lock()
+        self._server: ServerProcess | None = None
+
+    def ensure_server(self) -> ServerProcess:
+        """Start the fork server if there is none. Raises OSError."""
+        with self._lock:
+            if self._server is None:
+                self._server = ServerProcess(self._timeout_seconds)
+            return self._server
+
+    def fork(self) -> socket.socket:
+        """Return the channel to a new shim, which is waiting for its start request. Raises OSError.
+
+        A fork server that has exited or does not respond is replaced, once per call.
+        """
+        problem = ""
+        for _ in range(2):
+            server = self.ensure_server()
+            try:
+                return server.fork()
+            except ServerFailed as failure:
+                problem = str(failure)
+                self._discard(server, problem)
+        raise OSError(errno.ECHILD, f"cannot start a shim: the fork server {problem}")
+
+    def _discard(self, server: ServerProcess, problem: str) -> None:
+        with self._lock:
+            if self._server is not server:  # another start has already replaced it
+                return
+            self._server = None
+        log.warning("replacing the fork server; jobs keep running", reason=f"it {problem}")
+        server.process.kill()
+
+
+class ServerFailed(Exception):
+    """The fork server did not provide a shim. The message completes the phrase "the fork server"."""
+
+
+class ServerProcess:
+    """One fork server process. Its descriptors stay open for as long as any thread refers to it. Raises OSError."""
+
+    def __init__(self, timeout_seconds: float) -> None:
+        self._timeout_seconds = timeout_seconds
+        self._socket, theirs = _socket_pair(timeout_seconds)
+        weakref.finalize(self, self._socket.close)
+        with theirs:
+            self._errors = memory_file(b"")
+            weakref.finalize(self, os.close, self._errors)
+            self.process = subprocess.Popen(
+                (*ISOLATED_PYTHON, CODE, ROOT, TITLE_PADDING),
+                stdin=theirs,
+                stdout=subprocess.DEVNULL,
+                stderr=self._errors,
+                env=ENVIRONMENT,
+                start_new_session=True,
+            )
+        weakref.finalize(self, _kill, self.process)
+
+    def fork(self) -> socket.socket:
+        """Return the channel to a new shim. Raises ServerFailed, or OSError if the machine is out of resources."""
+        channel, theirs = _socket_pair(self._timeout_seconds)
+        try:
+            self._request_fork(channel, theirs)
+        except BaseException:
+            channel.close()
+            raise
+        channel.settimeout(None)
+        return channel
+
+    def _request_fork(self, channel: socket.socket, theirs: socket.socket) -> None:
+        reply = b""
+        try:
+            with suppress(ConnectionError):
+                with theirs:
+                    socket.send_fds(self._socket, [b"f"], [theirs.fileno()])
+                reply = channel.recv(1)
+        except TimeoutError:
+            raise ServerFailed(f"did not respond within {self._timeout_seconds:g} s") from None
+        if not reply:
+            error = last_line(os.pread(self._errors, MAX_ERROR_BYTES, 0))
+            raise ServerFailed(f"failed: {error}" if error else "exited")
+        if reply != FORKED:
+            raise OSError(reply[0], f"cannot start a shim: {os.strerror(reply[0])}")
+
+
+def last_line(errors: bytes) -> str:
+    """Return the last line of a Python process's stderr, which names the exception if the process crashed."""
+    return errors.decode(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]
+
+
+def _socket_pair(timeout_seconds: float) -> tuple[socket.socket, socket.socket]:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    ours.settimeout(timeout_seconds)
+    return ours, theirs
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    process.wait()
