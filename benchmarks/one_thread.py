@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -17,7 +18,7 @@ from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Report
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.providers.agent_commands import Command, StartJob
+from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
@@ -26,7 +27,7 @@ from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, ReconcileLo
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied
-from rmctl.store import resources
+from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.agent_facts import UnbatchedFacts
@@ -103,6 +104,7 @@ class SingleThreadedServer:
         for name in names:
             self.facts.hello(Hello(name, "boot", inventory, credential=credential_of(name)))
             self._connections.register(name, Inbox(name, self._commands))
+        self._instances: dict[str, Instance] = {}
         self._reports = self._bundles = 0
         self.wait(1.0)
 
@@ -123,14 +125,26 @@ class SingleThreadedServer:
         self.store.write_all([partial(_create, name=f"b{self._bundles + number}") for number in range(jobs)])
         self._bundles += jobs
 
+    def delete(self) -> None:
+        """Delete all bundles in one write, and drive the deletions to completion."""
+        self.clock.time += GATHER_SECONDS
+        self.store.write(_delete_bundles)
+        self.clock.time += GATHER_SECONDS
+        self.report()
+        self.store_responses()
+
     def report(self) -> int:
-        """Send the start commands and store the nodes' reports. Returns the number of reports."""
+        """Send the start and stop commands, and store the nodes' reports. Returns the number of reports."""
         self._workers._work()
         reports = []
         for node, command in self._commands:
-            assert isinstance(command, StartJob)
+            assert isinstance(command, StartJob | StopJob)
+            if isinstance(command, StartJob):
+                instance = self._instances[command.instance] = _ready(command, node, self.clock.time)
+            else:
+                instance = _stopped(self._instances.pop(command.instance), self.clock.time)
             self._reports += 1
-            reports.append(Report(node, self._reports, _ready(command, node, self.clock.time)))
+            reports.append(Report(node, self._reports, instance))
             self._connections.resolve(node, command.effect, Applied(command.instance))
         self._commands.clear()
         self.facts.report_all(reports)
@@ -183,6 +197,15 @@ def measure(jobs: int = 1000) -> Iterator[Result]:
 def _create(tx: Tx, name: str) -> None:
     entry = a_job_entry("j", requirements={"requiredCapacity": 0.1})
     resources.create(tx, Ref("bundle", name, "default"), a_bundle(entry, pool="default"))
+
+
+def _delete_bundles(tx: Tx) -> None:
+    for ref in listing.list_refs(tx, "bundle"):
+        resources.request_deletion(tx, resources.get(tx, ref))
+
+
+def _stopped(instance: Instance, now: float) -> Instance:
+    return replace(instance, state="exited", signal=15, reason="stopped as asked", at=now)
 
 
 def _ready(start: StartJob, node: str, now: float) -> Instance:
