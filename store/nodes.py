@@ -19,7 +19,7 @@ from rmctl.resources.records.agent_report import Driver, Instance, Inventory, Lo
 from rmctl.resources.values import changed
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import instances, log_tails, node_facts, streams
+from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import NodeReported
 
@@ -161,6 +161,7 @@ def set_report_seq(tx: Tx, node: str, seq: int) -> None:
 def drop_facts(tx: Tx, node: str) -> None:
     tx.write(delete(node_facts).where(node_facts.c.node == node))
     tx.write(delete(instances).where(instances.c.node == node))
+    tx.write(delete(node_samples).where(node_samples.c.node == node))
     tx.write(delete(streams).where(streams.c.node == node))
 
 
@@ -185,6 +186,7 @@ def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[In
 
 def put_instance(tx: Tx, instance: Instance) -> None:
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
+    del values["cpu_seconds"], values["peak_memory_bytes"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if not instance.alive:
         _trim(tx, instance.uid)

@@ -8,15 +8,13 @@ from dataclasses import replace
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
-from rmctl.resources.records.gpu_variables import GPU_VARIABLES
+from rmctl.resources.records.gpu_variables import GPU_UUID, GPU_VARIABLES
 from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, substitute
 
 INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
 INHERITED_PREFIX = "LC_"
 RESERVED = ("RM_", "NORSK_")
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
-GPU_UUID = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""Matches the ID of a GPU or MIG instance."""
 
 
 def resolve_references(request: StartRequest, address: str) -> StartRequest:

@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.store import effects, nodes, queue, resources
+from rmctl.resources.records.resource_usage import Consumption
+from rmctl.store import effects, job_usage, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
@@ -47,6 +48,14 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None) -> None:
         return
     if known != instance:
         put_instance(tx, instance)
+        if not instance.alive and (instance.cpu_seconds or instance.peak_memory_bytes):
+            _add_consumption(tx, instance)
+
+
+def _add_consumption(tx: Tx, instance: Instance) -> None:
+    job = resources.by_uid(tx, instance.uid)
+    if job is not None and not job.deleting:
+        job_usage.add_consumption(tx, job.uid, Consumption(instance.cpu_seconds, instance.peak_memory_bytes))
 
 
 def put_instance(tx: Tx, instance: Instance) -> None:

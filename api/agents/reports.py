@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -23,7 +23,7 @@ from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import Resource
-from rmctl.store import effects, events, nodes, pauses, queue, resources
+from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resources
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
@@ -71,6 +71,7 @@ class AgentFacts:
         self._duplicates = DuplicateAgents()
         self._unresponsive: set[str] = set()
         self._strays: dict[str, tuple[Instance, ...]] = {}
+        self._samples: deque[tuple[str, bytes]] = deque()
         store.subscribe(self._on_commit)
         with store.read() as tx:
             self.epoch = epochs.get(tx)
@@ -103,7 +104,12 @@ class AgentFacts:
 
     def heartbeats(self, node_names: Sequence[str]) -> None:
         """Record a heartbeat for each node, using the server's clock. Silent and lost nodes are enqueued."""
-        self._store.write(lambda tx: _store_heartbeats(tx, node_names, frozenset(self._unresponsive)))
+        samples = dict(self._samples.popleft() for _ in range(len(self._samples)))
+        self._store.write(lambda tx: _store_heartbeats(tx, node_names, frozenset(self._unresponsive), samples))
+
+    def add_samples(self, node: str, samples: bytes) -> None:
+        """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""
+        self._samples.append((node, samples))
 
     def report_all(self, reports: Sequence[Report]) -> list[ReportResult]:
         """Store instance changes in one write, ignoring sequence numbers that are already stored.
@@ -246,8 +252,11 @@ def _store_notice(tx: Tx, node: str, document: Document) -> None:
         )
 
 
-def _store_heartbeats(tx: Tx, node_names: Sequence[str], unresponsive: frozenset[str]) -> None:
+def _store_heartbeats(
+    tx: Tx, node_names: Sequence[str], unresponsive: frozenset[str], samples: Mapping[str, bytes]
+) -> None:
     nodes.heartbeat(tx, *node_names)
+    job_usage.put_samples(tx, samples)
     for node in node_names:
         if node in unresponsive:
             _enqueue_node(tx, node)

@@ -35,6 +35,7 @@ from rmctl.api.http.operations.removal import RemovalRoutes
 from rmctl.api.http.operations.secrets import SecretRoutes
 from rmctl.api.http.operations.server import ServerRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
+from rmctl.api.http.operations.usage import UsageRoutes
 from rmctl.api.http.operations.users import UserRoutes
 from rmctl.api.http.operations.webhooks import WebhookRoutes
 from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
@@ -97,6 +98,7 @@ def build(services: Services) -> Starlette:
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),
+        *UsageRoutes(services, threads).routes(),
         *WebhookRoutes(services, threads).routes(),
         *WorkflowRunRoutes(services, threads).routes(),
         *DefinitionRoutes(services, threads).routes(),

@@ -15,6 +15,7 @@ from starlette.routing import Route
 from rmctl.api.http.move_metrics import MoveMetrics
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
+from rmctl.api.http.usage_metrics import job_usage_metrics, pool_usage_metrics
 from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources.kinds.job import Job
 from rmctl.store import changes, effects, pauses, queue, resources
@@ -80,7 +81,7 @@ class Metrics:
         self._moves = MoveMetrics(services.store, self._registry)
 
     def routes(self) -> list[Route]:
-        return [Route("/metrics", self.show, methods=["GET"])]
+        return [Route("/metrics", self.show, methods=["GET"]), Route("/metrics/jobs", self.show_jobs, methods=["GET"])]
 
     def count(self, method: str, code: int) -> None:
         label = method if method in ("GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS") else "other"
@@ -89,9 +90,11 @@ class Metrics:
     async def show(self, _request: Request) -> Response:
         metrics = await self._threads.read(lambda tx: list(store_metrics(tx, self._services.status_index.read(tx))))
         metrics += self._counters.metrics()
-        registry = CollectorRegistry()
-        registry.register(_StaticCollector(metrics))
-        return Response(generate_latest(registry) + generate_latest(self._registry), media_type=CONTENT_TYPE)
+        return Response(_format(metrics) + generate_latest(self._registry), media_type=CONTENT_TYPE)
+
+    async def show_jobs(self, _request: Request) -> Response:
+        """Serve the series that are labelled by job. They are separate because their number grows with the fleet."""
+        return Response(await self._threads.read(lambda tx: _format(job_usage_metrics(tx))), media_type=CONTENT_TYPE)
 
 
 class Counters:
@@ -196,6 +199,13 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
         yield _family(name, help_text, ("pool",), [((pool.name,), getattr(pool.status, field)) for pool in pools])
     spend = [((pool.name,), pool.status.spend.per_hour) for pool in pools if pool.status.spend is not None]
     yield _family("rm_pool_spend_per_hour", "Hourly cost of the instances launched by a pool.", ("pool",), spend)
+    yield from pool_usage_metrics(tx, (pool.name for pool in pools))
+
+
+def _format(metrics: Iterable[Metric]) -> bytes:
+    registry = CollectorRegistry()
+    registry.register(_StaticCollector(list(metrics)))
+    return generate_latest(registry)
 
 
 def _family(

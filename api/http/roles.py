@@ -93,12 +93,12 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     **_readable(
         Reach.FLEET,
         "/metrics", "/ui/moves", "/ui/fleet", "/ui/cost", f"{ROOT}/server/members", f"{ROOT}/decisions/{{event}}",
-        f"{ROOT}/audit/capacity", f"{ROOT}/audit/records",
+        f"{ROOT}/audit/capacity", f"{ROOT}/audit/records", "/metrics/jobs",
     ),
     **_readable(
         Reach.FILTERED,
         "/ui", "/ui/", "/ui/runs", "/ui/runs/{run}", "/ui/kinds", "/ui/{plural}",
-        f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs",
+        f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs", f"{ROOT}/jobs/usage",
         "/api/v1/events", "/api/v1/namespaces/{project}/events",
     ),
     **_readable(

@@ -12,6 +12,7 @@ from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, Device
 from rmctl.resources.records.agent_report import Driver, Instance, InstanceState, Inventory, Nic
 from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.images import DIGEST
+from rmctl.resources.records.resource_usage import Consumption
 
 MAX_DEVICES = 256
 """The maximum number of devices per node."""
@@ -21,6 +22,7 @@ MAX_HANDOVER_BYTES = 64 * 1024
 MAX_IMAGES = 250
 MAX_REFERENCE_LENGTH = 512
 """Limits for a node's image list. Longer references and excess images are dropped."""
+MAX_CPU_SECONDS = 1e15
 MAX_VERSION_LENGTH = 63
 MAX_STRING_LENGTH = 128
 MAX_PROBLEM_LENGTH = 512
@@ -72,6 +74,9 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
             message.exit.code = facts.code
         if facts.signal is not None:
             message.exit.signal = facts.signal
+    if facts.cpu_seconds or facts.peak_memory_bytes:
+        message.consumption.cpu_seconds = facts.cpu_seconds
+        message.consumption.peak_memory_bytes = facts.peak_memory_bytes
     return message
 
 
@@ -107,7 +112,14 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         cause=CAUSES.get(message.exit.cause),
         cpus=_cpu_list(message.cpus),
         unpinned_reason=message.unpinned_reason[:MAX_PROBLEM_LENGTH] or None,
+        **(vars(consumption_from_wire(message.consumption)) if message.HasField("consumption") else {}),
     )
+
+
+def consumption_from_wire(message: wire.Consumption) -> Consumption:
+    """Parse a measurement. Impossible values are treated as 0, because they must not block an exit report."""
+    cpu_seconds = message.cpu_seconds
+    return Consumption(cpu_seconds if 0 < cpu_seconds < MAX_CPU_SECONDS else 0.0, max(0, message.peak_memory_bytes))
 
 
 def _cpu_list(text: str) -> str | None:

@@ -11,6 +11,7 @@ down_revision = "0013"
 
 def upgrade() -> None:
     _create_array_tables()
+    _create_usage_tables()
 
 
 def _create_array_tables() -> None:
@@ -61,4 +62,24 @@ def _create_array_tables() -> None:
         sa.Column("rejection", sa.Text(), nullable=False),
         sa.Column("reason", sa.Text(), nullable=False),
         sa.PrimaryKeyConstraint("uid", "number", name=op.f("pk_task_slots")),
+    )
+
+
+def _create_usage_tables() -> None:
+    op.create_table(
+        "node_samples",
+        sa.Column("node", sa.Text(), nullable=False),
+        sa.Column("at", sa.Double(), nullable=False),
+        sa.Column("samples", sa.LargeBinary(), nullable=False),
+        sa.PrimaryKeyConstraint("node", name=op.f("pk_node_samples")),
+    )
+    op.create_table(
+        "job_consumption",
+        sa.Column("uid", sa.Text(), nullable=False),
+        sa.Column("cpu_seconds", sa.Double(), nullable=False),
+        sa.Column("peak_memory_bytes", sa.BigInteger(), nullable=False),
+        sa.ForeignKeyConstraint(
+            ["uid"], ["resources.uid"], name=op.f("fk_job_consumption_uid_resources"), ondelete="CASCADE"
+        ),
+        sa.PrimaryKeyConstraint("uid", name=op.f("pk_job_consumption")),
     )

@@ -466,6 +466,20 @@ daily_costs = Table(
     Column("project", Text, primary_key=True),
     Column("cost", Double, nullable=False),
 )
+node_samples = Table(
+    "node_samples",
+    metadata,
+    Column("node", Text, primary_key=True),
+    Column("at", Double, nullable=False),
+    Column("samples", LargeBinary, nullable=False),
+)
+job_consumption = Table(
+    "job_consumption",
+    metadata,
+    Column("uid", Text, ForeignKey("resources.uid", ondelete="CASCADE"), primary_key=True),
+    Column("cpu_seconds", Double, nullable=False),
+    Column("peak_memory_bytes", BigInteger, nullable=False),
+)
 log_tails = Table(
     "log_tails",
     metadata,

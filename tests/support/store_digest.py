@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rmctl.store.maintenance.retention import NAME as SWEPT
 
-VOLATILE_TABLES = frozenset({"node_facts", "queue"})
+VOLATILE_TABLES = frozenset({"node_facts", "node_samples", "queue"})
 """Tables that heartbeats and background reconciles write to."""
 
 

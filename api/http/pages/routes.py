@@ -12,6 +12,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
+from rmctl.api.http.job_usage import read_usage
 from rmctl.api.http.pages import lists, logs, render
 from rmctl.api.http.pages.action_handler import ActionHandler, read_target
 from rmctl.api.http.pages.actions import ACTIONS, Action, Target, available_actions
@@ -157,12 +158,13 @@ class Pages:
                 return detail(tx, statuses, resource, None, columns)
             return detail(tx, statuses, resource, self._services.explain(tx, resource))
 
-        def output(tx: Tx) -> Hashable:
+        def reported(tx: Tx) -> Hashable:
             if not presenter_class(kind.name).runs_instances:
                 return ()
-            return tuple(tail.text for tail in nodes.list_log_tails(tx, stored.get(tx, ref).uid))
+            uid = stored.get(tx, ref).uid
+            return *(tail.text for tail in nodes.list_log_tails(tx, uid)), read_usage(tx, uid=uid).get(uid)
 
-        return await self._show(request, "detail", nav_entry_for(kind), read, output)
+        return await self._show(request, "detail", nav_entry_for(kind), read, reported)
 
     async def act(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from rmctl.api.http.presenters import history, machines, moves, permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
+from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
@@ -97,6 +98,7 @@ class JobPresenter(Presenter[Job]):
 
     def details(self, tx: Tx) -> Iterable[Section]:
         job = self.resource
+        yield usage_section(tx, job)
         if files := sorted(job.spec.files.items()):
             rows = (_file_row(path, file, job.project) for path, file in files)
             yield Section("files", "Files", (("PATH", "SIZE", "FROM"), *rows))

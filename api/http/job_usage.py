@@ -1,0 +1,76 @@
+"""Reads the usage samples of running jobs, beside their allocations, for the API, the presenters and the metrics."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.translate import consumption_from_wire
+from rmctl.resources.names import Ref
+from rmctl.resources.records.gpu_variables import GPU_UUID
+from rmctl.resources.records.resource_usage import Amounts, Consumption
+from rmctl.store import job_usage
+from rmctl.store.db.transaction import Tx
+
+MIB = 1024 * 1024
+
+
+class JobUsage(NamedTuple):
+    """The sums over those running instances of a job that have a recent sample."""
+
+    ref: Ref
+    pool: str
+    instances: int
+    requested: Amounts
+    used: Amounts
+    consumption: Consumption
+
+    def plus(self, other: JobUsage) -> JobUsage:
+        return self._replace(
+            instances=self.instances + other.instances,
+            requested=self.requested.plus(other.requested),
+            used=self.used.plus(other.used),
+            consumption=self.consumption.plus(other.consumption),
+        )
+
+
+def read_usage(tx: Tx, *, uid: str | None = None, project: str | None = None) -> dict[str, JobUsage]:
+    """Return the usage of one job, one project's jobs, or all jobs, by UID. Jobs without a sample are omitted."""
+    running = job_usage.list_running(tx, uid=uid, project=project)
+    if not running:
+        return {}
+    stored = job_usage.read_samples(tx, None if uid is None else {row.node for row in running})
+    samples = {
+        (node, sample.instance_id): sample
+        for node, data in stored.items()
+        for sample in wire.Usage.FromString(data).instances
+    }
+    jobs: dict[str, JobUsage] = {}
+    for row in running:
+        if (sample := samples.get((row.node, row.instance))) is not None:
+            usage = _instance_usage(row, sample)
+            jobs[row.uid] = jobs[row.uid].plus(usage) if row.uid in jobs else usage
+    return jobs
+
+
+def _instance_usage(allocation: Any, sample: wire.InstanceUsage) -> JobUsage:
+    used = Amounts(
+        max(0, sample.cpu_milli),
+        max(0, sample.memory_bytes),
+        max(0, sample.gpu_milli) if sample.HasField("gpu_milli") else None,
+        max(0, sample.gpu_memory_bytes) if sample.HasField("gpu_memory_bytes") else None,
+    )
+    return JobUsage(
+        Ref("job", allocation.owner_name, allocation.owner_project),
+        allocation.pool,
+        1,
+        Amounts(allocation.capacity_milli, allocation.memory_mib * MIB, _requested_gpu_milli(allocation)),
+        used,
+        consumption_from_wire(sample.consumption),
+    )
+
+
+def _requested_gpu_milli(allocation: Any) -> int | None:
+    bookings = () if allocation.devices == "[]" else json.loads(allocation.devices)
+    return sum(units for device, units in bookings if GPU_UUID.fullmatch(device)) or None

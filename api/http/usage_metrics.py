@@ -1,0 +1,58 @@
+"""Metrics that compare resource usage with requests, per pool and per job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from rmctl.api.http.job_usage import JobUsage, read_usage
+from rmctl.resources.records.resource_usage import Consumption
+from rmctl.store import job_usage
+from rmctl.store.db.transaction import Tx
+
+JOB_LABELS = ("pool", "project", "name")
+"""Prometheus reserves the label `job` for the scrape target."""
+GAUGES: tuple[tuple[str, str, Callable[[JobUsage], int | None], int], ...] = (
+    ("used_vcpus", "vCPUs in use", lambda usage: usage.used.cpu_milli, 1000),
+    ("requested_vcpus", "vCPUs requested", lambda usage: usage.requested.cpu_milli, 1000),
+    ("used_memory_bytes", "Memory in use", lambda usage: usage.used.memory_bytes, 1),
+    ("requested_memory_bytes", "Memory requested", lambda usage: usage.requested.memory_bytes, 1),
+    ("used_gpus", "GPUs in use", lambda usage: usage.used.gpu_milli, 1000),
+    ("requested_gpus", "GPUs requested", lambda usage: usage.requested.gpu_milli, 1000),
+    ("used_gpu_memory_bytes", "GPU memory in use", lambda usage: usage.used.gpu_memory_bytes, 1),
+)
+"""Each gauge's name, description, value, and the divisor that converts the value to the base unit."""
+
+
+def pool_usage_metrics(tx: Tx, pools: Iterable[str]) -> Iterator[Metric]:
+    jobs: dict[str, list[JobUsage]] = {pool: [] for pool in pools}
+    for usage in read_usage(tx).values():
+        jobs.setdefault(usage.pool, []).append(usage)
+    for name, description, value_of, divisor in GAUGES:
+        family = GaugeMetricFamily(f"rm_pool_{name}", f"{description} by a pool's running jobs.", labels=("pool",))
+        for pool in sorted(jobs):
+            family.add_metric((pool,), sum(value_of(usage) or 0 for usage in jobs[pool]) / divisor)
+        yield family
+
+
+def job_usage_metrics(tx: Tx) -> Iterator[Metric]:
+    exited = job_usage.list_consumption(tx)
+    jobs = {
+        (usage.pool, usage.ref.project, usage.ref.name): usage._replace(
+            consumption=usage.consumption.plus(exited.get(uid, Consumption()))
+        )
+        for uid, usage in read_usage(tx).items()
+    }
+    for name, description, value_of, divisor in GAUGES:
+        family = GaugeMetricFamily(f"rm_job_{name}", f"{description} by a job's running instances.", labels=JOB_LABELS)
+        for labels, usage in jobs.items():
+            if (value := value_of(usage)) is not None:
+                family.add_metric(labels, value / divisor)
+        yield family
+    cpu = CounterMetricFamily("rm_job_cpu_seconds", "CPU time of all of a job's instances.", labels=JOB_LABELS)
+    peak = GaugeMetricFamily("rm_job_peak_memory_bytes", "Peak memory of a job's largest instance.", labels=JOB_LABELS)
+    for labels, usage in jobs.items():
+        cpu.add_metric(labels, usage.consumption.cpu_seconds)
+        peak.add_metric(labels, usage.consumption.peak_memory_bytes)
+    yield from (cpu, peak)
