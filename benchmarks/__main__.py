@@ -27,6 +27,7 @@ SUITES = (
     "agents",
     "one_thread",
     "whole",
+    "schedulers",
     "cost",
 )
 

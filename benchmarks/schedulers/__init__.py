@@ -1,0 +1,87 @@
+"""Compares rmctl with Nomad, HyperQueue and xargs on the same work, in one run.
+
+`RMCTL_PEER_PROGRAMS` is a directory that contains `nomad`. `RMCTL_PEERS` is the path of a Python that has the
+`hyperqueue` package. A peer that is not named is skipped. `schedulers=ROUNDS` sets the number of rounds (default 3).
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.results import Result
+from benchmarks.schedulers.sandbox import run_isolated
+
+ROUNDS = 3
+MAX_GROWTH = 1.2
+
+
+class Row(NamedTuple):
+    """A measurement for which less is better. `goal` is the lowest acceptable value of peer ÷ rmctl."""
+
+    key: str
+    name: str
+    unit: str
+    goal: float | None = None
+    peer: str = "nomad"
+
+
+ROWS = {
+    "processes": (
+        Row("first", "one job → first instruction", "ms", 5),
+        Row("true.seconds", "200 × true → completed", "s", 6),
+        Row("true.cpu", "  CPU time per job", "ms", 6),
+        Row("sleep.seconds", "200 × sleep → running", "s"),
+        Row("job.memory", "memory per running job", "MiB", 30),
+        Row("stop.seconds", "stop and delete 200", "s", 2),
+        Row("drain.seconds", "drain 50", "s", 3),
+        Row("list", "list 200 jobs", "ms", 1),
+        Row("ready", "server start → ready", "s", 1.5),
+        Row("server.memory", "idle server", "MiB"),
+        Row("agent.memory", "idle agent", "MiB"),
+    ),
+    "control-plane": (
+        Row("batch.seconds", "1,000 placed, one request", "s", 1.5),
+        Row("singly.seconds", "1,000 placed, a request each", "s", 1),
+        Row("delete.seconds", "1,000 deleted", "s", 0.5),
+    ),
+}
+
+
+def measure(rounds: int = ROUNDS) -> Iterator[Result]:
+    for scenario, rows in ROWS.items():
+        systems = ["rmctl", *filter(_is_available, dict.fromkeys(row.peer for row in rows))]
+        medians = _run_alternately(scenario, systems, rounds)
+        yield from (_compare(row, medians) for row in rows)
+
+
+def _is_available(peer: str) -> bool:
+    variable = {"nomad": "RMCTL_PEER_PROGRAMS", "hyperqueue": "RMCTL_PEERS"}.get(peer)
+    return variable is None or variable in os.environ
+
+
+def _run_alternately(scenario: str, systems: list[str], rounds: int) -> dict[tuple[str, str], float]:
+    """Return the median of each measurement, keyed by system and row."""
+    samples = defaultdict(list)
+    for system in systems * rounds:
+        for key, value in run_isolated(scenario, system).items():
+            samples[system, key].append(value)
+    return {key: median(values) for key, values in samples.items()}
+
+
+def _compare(row: Row, medians: dict[tuple[str, str], float]) -> Result:
+    ours, theirs = medians["rmctl", row.key], medians.get((row.peer, row.key))
+    text = f"{_number(ours)} {row.unit}"
+    if theirs is None:
+        return Result(row.name, f"{text}; {row.peer} was not measured", "", None)
+    text += f"; {row.peer} {_number(theirs)} {row.unit}, {theirs / ours:.2f} ×"
+    if row.goal is None:
+        return Result(row.name, text, "", None)
+    return Result(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", theirs / ours >= row.goal)
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

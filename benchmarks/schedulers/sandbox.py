@@ -1,0 +1,63 @@
+"""Runs one scenario in its own network, mount and PID namespaces, which requires root.
+
+The system under test has only a loopback interface and no cgroups, and the kernel kills whatever it leaves running.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SCRATCH = "/var/tmp"
+"""A short path for sockets. Unlike /tmp, it is on a real disk on most systems."""
+LOG_TAIL_CHARACTERS = 2000
+
+
+def run_isolated(scenario: str, system: str, scale: float = 1) -> dict[str, float]:
+    """Return the scenario's measurements. Prints the system's logs and raises CalledProcessError if it fails."""
+    unshare = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child")
+    command = (*unshare, sys.executable, "-m", "benchmarks.schedulers.scenarios", scenario, system, str(scale))
+    with tempfile.TemporaryDirectory(prefix="bench", dir=SCRATCH) as directory:
+        try:
+            output = subprocess.check_output(command, cwd=directory, env=_environment(directory), text=True)
+        except subprocess.CalledProcessError:
+            for log in Path(directory).glob("*.log"):
+                print(f"{log.name}:\n{log.read_text()[-LOG_TAIL_CHARACTERS:]}", file=sys.stderr)
+            raise
+    return json.loads(output.splitlines()[-1])
+
+
+def _environment(home: str) -> dict[str, str]:
+    """Return an environment that refers to none of the user's servers, credentials or container engines."""
+    peers = [os.path.abspath(os.environ["RMCTL_PEER_PROGRAMS"])] if "RMCTL_PEER_PROGRAMS" in os.environ else []
+    return {
+        "PATH": os.pathsep.join((str(Path(sys.executable).parent), *peers, "/usr/bin", "/usr/sbin")),
+        "PYTHONPATH": str(ROOT),
+        "HOME": home,
+        "TMPDIR": home,
+        "LANG": "C.UTF-8",
+        "DOCKER_HOST": f"unix://{home}/none.sock",
+        "RMCTL_PEERS": os.environ.get("RMCTL_PEERS", ""),
+    }
+
+
+def prepare_namespaces() -> None:
+    """Set up the namespaces from their first process. Exits if it is called anywhere else."""
+    if os.getpid() != 1 or [name for _, name in socket.if_nameindex()] != ["lo"]:
+        sys.exit("a scenario must run in its own namespaces; use ./dev bench schedulers")
+    for command in (
+        "ip link set lo up",
+        "mount --make-rprivate /",
+        "umount --lazy /sys",  # hides the host's cgroups, which Nomad would otherwise modify
+        "mount -t sysfs sysfs /sys",
+    ):
+        subprocess.run(command.split(), check=True)
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))

@@ -1,0 +1,115 @@
+"""The workloads. Run as a program, this module measures one of them and prints the results as JSON."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from statistics import median
+
+from benchmarks.schedulers.meter import TIMEOUT_SECONDS, Meter, elapsed, memory_mib, sleepers, until
+from benchmarks.schedulers.nomad import Nomad
+from benchmarks.schedulers.rmctl_fleet import Rmctl
+from benchmarks.schedulers.sandbox import prepare_namespaces
+from benchmarks.schedulers.scheduler import SLEEP, TRUE, Scheduler
+
+SCHEDULERS = {"rmctl": Rmctl, "nomad": Nomad}
+REPEATS = 7
+"""The number of samples behind each latency."""
+
+
+def processes(system: str, meter: Meter, scale: float) -> None:
+    """Run real processes with one server and one node, and then drain that node to a second one."""
+    scheduler, jobs, moved = SCHEDULERS[system](), round(200 * scale), round(50 * scale)
+    meter.values["ready"] = elapsed(scheduler.start_server)
+    scheduler.add_node("one")
+    scheduler.watch()
+    _time_first_instruction(scheduler, "warm")
+    meter.settle()
+    empty_mib, server_mib = meter.overhead_mib(), memory_mib([scheduler.daemons["server"].pid])
+    meter.values |= {"server.memory": server_mib, "agent.memory": empty_mib - server_mib}
+    meter.values["first"] = median(_time_first_instruction(scheduler, name) for name in _names("one", REPEATS)) * 1000
+
+    with meter.step("sleep", jobs):
+        scheduler.submit(_names("sleep", jobs), SLEEP)
+        scheduler.wait("sleep", jobs, "running")
+    assert len(sleepers()) == jobs
+    meter.values["job.memory"] = (meter.overhead_mib() - empty_mib) / jobs
+    meter.values["list"] = median(elapsed(scheduler.list_jobs) for _ in range(REPEATS)) * 1000
+    with meter.step("stop", jobs):
+        scheduler.delete(_names("sleep", jobs))
+        scheduler.wait_until_deleted("sleep", jobs)
+        until(lambda: not sleepers(), "the processes to exit", 0.05)
+
+    with meter.step("true", jobs):
+        scheduler.submit(_names("true", jobs), TRUE)
+        scheduler.wait("true", jobs, "completed")
+
+    scheduler.submit(_names("moved", moved), SLEEP)
+    scheduler.wait("moved", moved, "running")
+    scheduler.add_node("two")
+    meter.settle()
+    old = sleepers()
+    with meter.step("drain", moved):
+        scheduler.drain("one")
+        scheduler.wait("moved", moved, "running", "two")
+        until(lambda: len(now := sleepers()) == moved and now.isdisjoint(old), "the new processes", 0.05)
+
+
+def _time_first_instruction(scheduler: Scheduler, name: str) -> float:
+    """Return the seconds from a request until its job writes to a FIFO."""
+    path = scheduler.directory / f"{name}.fifo"
+    os.mkfifo(path)
+    request = scheduler.create_request(name, ("/bin/sh", "-c", f"echo >'{path}'"))
+    with path.open("r+b", buffering=0) as fifo, ThreadPoolExecutor(1) as pool:
+        began = time.monotonic()
+        response = pool.submit(scheduler.send, request)
+        select.select([fifo], [], [], TIMEOUT_SECONDS)
+        seconds = time.monotonic() - began
+        response.result()
+    scheduler.wait(name, 1, "completed")
+    scheduler.delete_many([name])
+    time.sleep(0.3)
+    return seconds
+
+
+def control_plane(system: str, meter: Meter, scale: float) -> None:
+    """Place and delete jobs on simulated nodes."""
+    scheduler, jobs = SCHEDULERS[system](), round(1000 * scale)
+    scheduler.start_with_simulated_nodes(_names("node", round(100 * scale)))
+    if simulator := scheduler.daemons.get("simulator"):
+        meter.ignored.add(simulator.pid)
+    scheduler.watch()
+    scheduler.submit(_names("warm", 10), SLEEP)
+    scheduler.wait("warm", 10)
+    meter.settle()
+    with meter.step("batch", jobs):
+        scheduler.submit(_names("batch", jobs), SLEEP)
+        scheduler.wait("batch", jobs)
+    with meter.step("delete", jobs):
+        scheduler.delete_many(_names("batch", jobs))
+        scheduler.wait_until_deleted("batch", jobs)
+    with meter.step("singly", jobs):
+        scheduler.send_concurrently([scheduler.create_request(name, SLEEP) for name in _names("singly", jobs)])
+        scheduler.wait("singly", jobs)
+
+
+def _names(prefix: str, count: int) -> list[str]:
+    return [f"{prefix}{number:05}" for number in range(count)]
+
+
+SCENARIOS = {"processes": processes, "control-plane": control_plane}
+
+
+def main(scenario: str, system: str, scale: str) -> None:
+    prepare_namespaces()
+    meter = Meter()
+    SCENARIOS[scenario](system, meter, float(scale))
+    print(json.dumps(meter.values))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
