@@ -32,6 +32,8 @@ def main(words: Sequence[str] | None = None) -> int:
         return _write_failed(error)
     finally:
         gc.set_threshold(*threshold)
+        if words is None:
+            gc.freeze()  # the process is about to exit, so skip the interpreter's final collections
     return code
 
 
@@ -76,6 +78,12 @@ def _run(args: list[str]) -> int:
     if verb not in VERBS:
         raise _unknown_verb(verb)
     from rmctl.cli.client.session import Session
+
+    if verb == "get" and rest and not any(word.startswith("-") for word in rest):
+        from rmctl.cli.listing import list_resources
+
+        with Session(flags) as session:  # there are no options to parse, and importing Typer would add a third
+            return list_resources(session, rest)
     from rmctl.cli.typer_app import call
 
     return call(verb, rest, Session(flags))

@@ -6,18 +6,21 @@ import gc
 import re
 from collections.abc import Iterator
 from importlib import import_module
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 from typer.main import get_command
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.command_table import GLOBAL_FLAGS, VERBS
-from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
+from rmctl.cli.errors import UsageError
 
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 UNWRAPPED = "\b\n"
 """Click's marker that preserves the line breaks of the next help paragraph."""
+AllProjects = Annotated[
+    bool, typer.Option("-A", "--all-projects", help="list across all projects, adding a project column")
+]
 LONG_RUNNING = ("server", "agent", "demo")
 GC_THRESHOLD = 700
 """Python's default. Short-lived commands use a higher threshold; see `cli/main.py`."""
@@ -34,7 +37,7 @@ def call(name: str, args: list[str], session: Session) -> int:
     if name in LONG_RUNNING:
         gc.set_threshold(GC_THRESHOLD)
     try:
-        with command.make_context(f"rmctl {name}", args, obj=session) as context:
+        with session, command.make_context(f"rmctl {name}", args, obj=session) as context:
             code = command.invoke(context)
     except typer.Exit as exited:
         return exited.exit_code
@@ -42,12 +45,6 @@ def call(name: str, args: list[str], session: Session) -> int:
         raise _usage(error, name) from None
     except typer.Abort:
         raise KeyboardInterrupt from None
-    except (ApiStatusError, Stalled, TimedOut) as error:
-        error.hint = session.scope_commands(error.hint) if error.hint else ""
-        raise
-    finally:
-        if "client" in vars(session):
-            session.client.close()
     return code if isinstance(code, int) else 0
 
 

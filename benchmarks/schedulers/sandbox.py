@@ -36,7 +36,7 @@ def run_isolated(scenario: str, system: str, scale: float = 1) -> dict[str, floa
 
 def _environment(home: str) -> dict[str, str]:
     """Return an environment that refers to none of the user's servers, credentials or container engines."""
-    peers = [os.path.abspath(os.environ["RMCTL_PEER_PROGRAMS"])] if "RMCTL_PEER_PROGRAMS" in os.environ else []
+    peers = [str(Path(os.environ["RMCTL_PEER_PROGRAMS"]).resolve())] if "RMCTL_PEER_PROGRAMS" in os.environ else []
     return {
         "PATH": os.pathsep.join((str(Path(sys.executable).parent), *peers, "/usr/bin", "/usr/sbin")),
         "PYTHONPATH": str(ROOT),

@@ -1,18 +1,11 @@
-"""Support for listing across projects: the -A option, and the hint about resources in other projects."""
+"""Support for listing across projects, including the hint about resources in other projects."""
 
 from __future__ import annotations
-
-from typing import Annotated
-
-import typer
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import on_terminal, print_info
 
-AllProjects = Annotated[
-    bool, typer.Option("-A", "--all-projects", help="list across all projects, adding a project column")
-]
 OTHER_PROJECTS_COUNT_LIMIT = 100
 """The maximum number of resources fetched from other projects in order to count them."""
 

@@ -6,13 +6,13 @@ import os
 import re
 import time
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import Address, default_address, parse_address
 from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS, Context, find_context
 from rmctl.cli.client.kinds import KindName, resolve_kind
-from rmctl.cli.errors import UsageError
+from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
 from rmctl.resources.names import label_problem
@@ -28,6 +28,16 @@ class Session:
 
     def __init__(self, flags: Flags) -> None:
         self.flags = flags
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        """Close the connection, and make the commands in an error's hint refer to this server and project."""
+        if "client" in vars(self):
+            self.client.close()
+        if isinstance(error, ApiStatusError | Stalled | TimedOut):
+            error.hint = self.scope_commands(error.hint) if error.hint else ""
 
     @cached_property
     def context(self) -> Context:

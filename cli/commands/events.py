@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.projects import AllProjects, all_projects_with_name_error, report_other_projects
+from rmctl.cli.client.projects import all_projects_with_name_error, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, single_target
 from rmctl.cli.client.watching import RETRY_SECONDS, Outage
@@ -19,6 +19,7 @@ from rmctl.cli.errors import Unreachable
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
+from rmctl.cli.typer_app import AllProjects
 from rmctl.cli.views.wire import ReferenceClock, integer, subject
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import shortened

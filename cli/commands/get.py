@@ -1,4 +1,4 @@
-"""`rmctl get`: lists resources as a table, or as full documents for scripts."""
+"""`rmctl get` and its aliases."""
 
 from __future__ import annotations
 
@@ -6,29 +6,9 @@ from typing import Annotated
 
 import typer
 
-from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
-from rmctl.cli.client.projects import (
-    AllProjects,
-    all_projects_with_name_error,
-    other_projects_query,
-    report_other_projects,
-)
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
-from rmctl.cli.errors import UsageError
-from rmctl.cli.output.formats import FORMATS, as_list, emit
-from rmctl.cli.output.tables import print_table
-from rmctl.cli.output.terminal import on_terminal, print_info, safe
-from rmctl.cli.views.summary import Layout, Summary, not_ready, summary_from_condition
-from rmctl.cli.views.wire import Document, namespace, project_and_name, title
-
-EVENTS = ("events", "event", "ev")
-MISSING = (2, 0.0, "")
-"""Sort key that places resources without the field last."""
-RECORDS = ("effects", "effect", "queue", "runs", "run")
-SERVERS = ("servers", "server")
-"""The names that list servers, unless a custom kind has the same name."""
+from rmctl.cli.listing import list_resources
+from rmctl.cli.typer_app import AllProjects
 
 
 def get(
@@ -59,134 +39,23 @@ def get(
     Other commands accept the names exactly as printed. With -A, `-o name` omits the project, as in kubectl; the table
     and `-o json` include it.
     """
-    session: Session = context.obj
-    output_format = session.output("wide", *FORMATS)
-    if what[0].lower() in EVENTS:
-        raise UsageError("events are listed by a separate command", hint=f"rmctl events {' '.join(what[1:])}".rstrip())
-    if what[0].lower() in RECORDS:
-        from rmctl.cli.commands.records import show_records
-
-        return show_records(session, what, output_format, all_projects=all_projects)
-    if what[0].lower() in SERVERS and not any(kind.plural == "servers" for kind in served_kinds(session)):
-        from rmctl.cli.commands.server import list_servers
-
-        if watch or selector or fields or sort_by or problems:
-            raise UsageError("servers are not resources: only -o and --no-headers apply to them")
-        return list_servers(session, what[1:], output_format, headers=not no_headers)
-    requested = _targets(session, what)
-    query = {name: text for name, text in (("labelSelector", selector), ("fieldSelector", fields)) if text}
-    named = any(target.name for target in requested)
-    if query and named:
-        raise UsageError("a selector cannot be combined with a name")
-    if all_projects:
-        if named:
-            raise all_projects_with_name_error()
-        requested = [target._replace(project=ALL_PROJECTS) for target in requested]
-    projects = all_projects and any(target.kind.namespaced for target in requested)
-    agents = all(target.kind.has_agent for target in requested)
-    layout = Layout(wide=output_format == "wide", projects=projects, headers=not no_headers, agents=agents)
-    if watch:
-        from rmctl.cli.watch import watch_resources
-
-        return watch_resources(
-            session, requested, query, output_format, layout, problems=problems, finished=named or everything
-        )
-    revision = ""
-    if output_format in ("", "wide"):
-        results = fetch_summaries(session, requested, query, full_objects=bool(output_format or sort_by))
-    else:
-        documents, revision = _documents(session, requested, query)
-        results = list(map(summary_from_condition, documents))
-
-    def select(summaries: list[Summary]) -> list[Summary]:
-        return [
-            summary
-            for summary in summaries
-            if (named or everything or not summary.is_finished) and (summary.is_problem or not problems)
-        ]
-
-    finished = sum(summary.is_finished for summary in results)
-    results = select(results)
-    if sort_by:
-        results = _sorted(results, sort_by)
-    if output_format in ("", "wide"):
-        if results:
-            _print(session, results, layout)
-        else:
-            print_info(_empty_list_message(session, requested, query, problems=problems, finished=finished))
-        if on_terminal() and not (named or all_projects):
-            other_targets = [target._replace(project=ALL_PROJECTS) for target in requested if target.kind.namespaced]
-            report_other_projects(
-                len(select(fetch_summaries(session, other_targets, {**query, **other_projects_query(session, fields)})))
-            )
-        return 0
-    documents = [summary.document for summary in results]
-    single = documents and len(requested) == 1 and requested[0].name
-    emit(documents[0] if single else as_list(documents, revision=revision), output_format)
-    return 0
-
-
-def _targets(session: Session, what: list[str]) -> list[Target]:
-    if what[0].lower() in ALL_KINDS_ALIASES:
-        if len(what) > 1:
-            raise UsageError(f"{what[0]}: does not accept names; use KIND NAME or KIND/NAME")
-        return [Target(kind) for kind in served_kinds(session)]
-    return targets(what, session.kind)
-
-
-def _documents(session: Session, requested: list[Target], query: dict[str, str]) -> tuple[list[Document], str]:
-    """Return the documents, ordered by target and then by name, and the revision of the last list."""
-    documents: list[Document] = []
-    revision = ""
-    for target in requested:
-        if target.name:
-            documents.append(fetch(session, target))
-            continue
-        items, revision = fetch_all(session, target.kind, query, target.project)
-        documents += sorted(items, key=project_and_name)
-    return documents, revision
-
-
-def _sorted(summaries: list[Summary], path: str) -> list[Summary]:
-    from rmctl.cli.output.jsonpath import values
-
-    def key(summary: Summary) -> tuple[int, float, str]:
-        value = next(iter(values(path.strip("{}"), summary.document)), None)
-        if isinstance(value, int | float):
-            return (0, float(value), "")
-        return (1, 0.0, str(value)) if value is not None else MISSING
-
-    if summaries and all(key(summary) == MISSING for summary in summaries):
-        hint = "use a field such as .metadata.creationTimestamp"
-        raise UsageError(f'--sort-by "{path}": none of the resources has this field', hint=hint)
-    return sorted(summaries, key=key)
-
-
-def _print(session: Session, summaries: list[Summary], layout: Layout) -> None:
-    now = session.now()
-    rows = [layout.cells(summary, now) for summary in summaries]
-    print_table(rows, layout.header if layout.headers else None, status=layout.ready_column)
-    if on_terminal() and (unready := not_ready(summaries)):
-        step = f"{len(unready)} not ready. Next: rmctl why {title(unready[0])}"
-        print_info(session.scope_commands(step, namespace(unready[0])))
-
-
-def _empty_list_message(
-    session: Session, requested: list[Target], query: dict[str, str], *, problems: bool, finished: int
-) -> str:
-    """Return the message for an empty list. `finished` is the number of resources that `--all` would add."""
-    names = ", ".join(target.kind.plural for target in requested) if len(requested) < 4 else "resources"
-    is_project_scoped = any(target.kind.namespaced and target.project != ALL_PROJECTS for target in requested)
-    scope = f" in project {session.project}" if is_project_scoped else ""
-    more = f"; use --all to include finished ones ({finished} hidden)" if finished and not problems else ""
-    selectors = ",".join(query[name] for name in ("labelSelector", "fieldSelector") if query.get(name))
-    matching = f" match {safe(selectors)}" if selectors else ""
-    return f"no {names}{' with problems' if problems else ''}{matching}{scope}{more}"
+    return list_resources(
+        context.obj,
+        what,
+        all_projects=all_projects,
+        selector=selector,
+        fields=fields,
+        watch=watch,
+        problems=problems,
+        everything=everything,
+        sort_by=sort_by,
+        no_headers=no_headers,
+    )
 
 
 def spares(context: typer.Context) -> int:
     """List how many spares each pool keeps ready. Same as `rmctl get spare-pools`."""
-    return get(context, ["spare-pools"])
+    return list_resources(context.obj, ["spare-pools"])
 
 
 def queue(context: typer.Context) -> int:

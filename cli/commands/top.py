@@ -9,13 +9,14 @@ import typer
 
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.kinds import JOB, NODE, POOL, find_kind
-from rmctl.cli.client.projects import AllProjects, other_projects_query, report_other_projects
+from rmctl.cli.client.projects import other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
+from rmctl.cli.typer_app import AllProjects
 from rmctl.cli.views.summary import PROJECT
 from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
 from rmctl.resources.quantities import format_number, format_requirements
