@@ -8,7 +8,6 @@ from typing import Any
 from rmctl.api.http.problems import bad_request
 from rmctl.resources.documents.json import json_value
 from rmctl.resources.documents.text import Lines, Malformed, NotUtf8, decode
-from rmctl.resources.documents.yaml import yaml_value
 
 
 def load_json(body: bytes) -> Any:
@@ -18,6 +17,8 @@ def load_json(body: bytes) -> Any:
 
 def load_yaml(body: bytes) -> Any:
     """Parse a body that contains a single YAML (or JSON) document. Raises a 400 problem like `load_json`."""
+    from rmctl.resources.documents.yaml import yaml_value  # noqa: PLC0415  slow import
+
     return _load(body, yaml_value)
 
 

@@ -12,7 +12,6 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, Unreachable, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit
@@ -182,6 +181,8 @@ def _has_exited(session: Session, error: Unreachable, pid: object) -> bool:
 
 def _await_exit(session: Session, timeout: float, pid: object) -> None:
     import time
+
+    from rmctl.cli.client.watching import Deadline
 
     deadline = Deadline(timeout)
     while True:

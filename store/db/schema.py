@@ -8,15 +8,32 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from sqlalchemy import Connection, Engine, insert, inspect, select
+from sqlalchemy import (
+    Column,
+    Connection,
+    Engine,
+    MetaData,
+    PrimaryKeyConstraint,
+    String,
+    Table,
+    insert,
+    inspect,
+    select,
+)
 from sqlalchemy.exc import DatabaseError
 
-from rmctl.store.db.tables import meta
+from rmctl.store.db.tables import meta, metadata
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Newer, Refused
 
 WAL_FLAG_OFFSET = 18
 """Offset of the database header byte that is 2 in WAL mode."""
+ALEMBIC_VERSION = Table(
+    "alembic_version",
+    MetaData(),
+    Column("version_num", String(32), nullable=False),
+    PrimaryKeyConstraint("version_num", name="alembic_version_pkc"),
+)
 
 
 class Schema:
@@ -67,6 +84,9 @@ class Schema:
             with engine.connect() as connection:
                 with connection.begin():
                     revision = find_revision(connection)
+                    if revision is None and self._migrations == _own_migrations():
+                        self.create(connection)
+                        revision = self.head
                 if revision is not None and revision != self.head and keep is not None:
                     keep(revision)
                 if revision != self.head:
@@ -84,12 +104,13 @@ class Schema:
         config.set_main_option("script_location", str(self._migrations).replace("%", "%%"))
         command.upgrade(config, "head")
 
-    def stamp(self, connection: Connection) -> None:
-        """Mark the database as being at the newest revision, without running migrations."""
-        from alembic.migration import MigrationContext
-        from alembic.script import ScriptDirectory
-
-        MigrationContext.configure(connection).stamp(ScriptDirectory(self._migrations), self.head)
+    def create(self, connection: Connection) -> None:
+        """Create the current tables in the open transaction. That takes a tenth of the time of all migrations."""
+        metadata.create_all(connection, checkfirst=False)
+        ALEMBIC_VERSION.create(connection)
+        connection.execute(insert(ALEMBIC_VERSION).values(version_num=self.head))
+        if self._migrated is not None:
+            self._migrated()
 
 
 def find_revision(connection: Connection) -> str | None:

@@ -1,4 +1,4 @@
-"""Creates an empty test database's schema from a cached dump, instead of rerunning every migration."""
+"""Creates an empty test database's schema from a cached dump, instead of compiling every table's DDL again."""
 
 from __future__ import annotations
 
@@ -8,37 +8,30 @@ import pytest
 from sqlalchemy import Connection
 
 from rmctl.store.db.engine import open_engine
-from rmctl.store.db.schema import Schema, _own_migrations
+from rmctl.store.db.schema import Schema
 
-_migrate = Schema.migrate
+_create = Schema.create
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Upgrades, other programs' migrations, PostgreSQL and server processes still run Alembic."""
+    """PostgreSQL and server processes still compile the DDL."""
 
-    def migrate(schema: Schema, connection: Connection) -> None:
-        ordinary = schema._migrations == _own_migrations() and schema._migrated is None
-        if not (ordinary and connection.dialect.name == "sqlite" and _create_if_empty(connection)):
-            _migrate(schema, connection)
-
-    monkeypatch.setattr(Schema, "migrate", migrate)
-
-
-def _create_if_empty(connection: Connection) -> bool:
-    with connection.begin():
-        if connection.exec_driver_sql("SELECT 1 FROM sqlite_master").first():
-            return False
+    def create(schema: Schema, connection: Connection) -> None:
+        if schema._migrated is not None or connection.dialect.name != "sqlite":
+            _create(schema, connection)
+            return
         for statement in _statements():
             connection.exec_driver_sql(statement)
-    return True
+
+    monkeypatch.setattr(Schema, "create", create)
 
 
 @cache
 def _statements() -> tuple[str, ...]:
-    """A dump of the migrated schema, without BEGIN and COMMIT."""
+    """A dump of a new database, without BEGIN and COMMIT."""
     engine = open_engine(None)
-    with engine.connect() as connection:
-        _migrate(Schema(), connection)
+    with engine.begin() as connection:
+        _create(Schema(), connection)
         statements = tuple(connection.connection.driver_connection.iterdump())
     engine.dispose()
     return statements[1:-1]

@@ -9,10 +9,9 @@ import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context
 from markupsafe import Markup, escape
 from starlette.responses import Response
 
@@ -21,6 +20,9 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
+
+if TYPE_CHECKING:
+    from jinja2 import Environment
 
 DIRECTORY = Path(__file__).parent
 CONTENT_SECURITY_POLICY = (
@@ -109,6 +111,8 @@ def _content(name: str) -> bytes:
 
 @functools.cache
 def _templates() -> Environment:
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context  # noqa: PLC0415  slow import
+
     environment = Environment(
         loader=FileSystemLoader(DIRECTORY / "templates"),
         autoescape=True,
@@ -119,23 +123,21 @@ def _templates() -> Environment:
     )
     environment.filters |= {
         "pretty": pretty,
-        "age": _age,
+        "age": pass_context(_age),
         "instant": _instant,
         "log_address": log_url,
         "marked": format_code,
-        "may_open": _may_open,
+        "may_open": pass_context(_may_open),
         "scoped": scoped,
         "money": "{:,.2f}".format,
     }
     return environment
 
 
-@pass_context
 def _age(context: Any, at: float) -> str:
     return format_age(context["now"] - at)
 
 
-@pass_context
 def _may_open(context: Any, href: str) -> bool:
     """Return True if the viewer can follow a link. Project-scoped tokens cannot open fleet-wide pages."""
     caller = context["caller"]

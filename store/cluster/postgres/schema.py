@@ -7,7 +7,7 @@ from sqlalchemy import Connection, extract, func, inspect, select
 from rmctl.store.cluster.postgres.dialect import FUNCTIONS
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.schema import Schema, find_revision
-from rmctl.store.db.tables import metadata, servers
+from rmctl.store.db.tables import servers
 from rmctl.store.errors import Newer, Refused
 
 MIN_POSTGRES_VERSION = 14
@@ -33,7 +33,6 @@ def check_no_running_servers(connection: Connection, purpose: str) -> None:
 
 
 def _create(connection: Connection, schema: Schema) -> None:
-    """Create the current tables directly, because the early migrations only run on SQLite."""
     version = int((connection.dialect.server_version_info or (0,))[0])
     if version < MIN_POSTGRES_VERSION:
         raise Refused(f"PostgreSQL {version} is too old: use {MIN_POSTGRES_VERSION} or newer")
@@ -45,5 +44,4 @@ def _create(connection: Connection, schema: Schema) -> None:
     if tables := sorted(inspect(connection).get_table_names()):
         raise Refused(f"the database contains another program's tables, such as {tables[0]}: use an empty database")
     connection.exec_driver_sql(FUNCTIONS)
-    metadata.create_all(connection, checkfirst=False)
-    schema.stamp(connection)
+    schema.create(connection)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import sqlite3
@@ -24,6 +25,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import changes, diagnosis, effects, events, history, queue, resources
 from rmctl.store.auth import secrets
 from rmctl.store.capacity import capacity_audit, device_bookings, ledger, placement_log
+from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import Schema
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, integrity, restore, upgrade_backup
@@ -468,6 +470,19 @@ def test_migration_files_are_named_after_their_revisions() -> None:
 
 
 @pytest.mark.slow
-def test_a_server_with_nothing_to_migrate_does_not_import_alembic(tmp_path: Path) -> None:
-    code = f"{OPEN}import rmctl.cli.server.composition\nprint('alembic' in sys.modules)"
-    assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["True", "False"]
+@pytest.mark.parametrize("library", ["alembic", "jinja2", "ruamel"])
+def test_a_server_starts_without_importing_libraries_that_it_may_not_need(tmp_path: Path, library: str) -> None:
+    code = f"{OPEN}import rmctl.cli.server.composition\nprint({library!r} in sys.modules)"
+    assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["False", "False"]
+
+
+def test_a_new_database_has_the_same_schema_as_a_migrated_one() -> None:
+    """Compares the clauses of each definition as a set, because a migration can only add a column at the end."""
+
+    def definitions(build) -> dict[str, set[str]]:
+        with open_engine(None).begin() as connection:
+            build(connection)
+            rows = connection.exec_driver_sql("SELECT name, coalesce(sql, '') FROM sqlite_master").all()
+        return {name: set(re.split(r" ?, | \( ?| \)", " ".join(sql.replace('"', "").split()))) for name, sql in rows}
+
+    assert definitions(Schema().create) == definitions(Schema().migrate)

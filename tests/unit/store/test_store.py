@@ -13,7 +13,7 @@ from alembic.migration import MigrationContext
 from rmctl.controllers.registry import WATCHES
 from rmctl.store import resources
 from rmctl.store.db.engine import file_system, library_warning, network_file_system, open_engine, open_workflow_file
-from rmctl.store.db.schema import prepare
+from rmctl.store.db.schema import Schema
 from rmctl.store.db.tables import metadata
 from rmctl.store.errors import Corrupt, Refused
 from rmctl.store.store import Store
@@ -131,10 +131,9 @@ def test_the_checksum_detects_a_flipped_bit_in_a_spec(tmp_path: Path, clock: Fak
     store.close()
 
 
-def test_the_migrations_create_exactly_the_declared_tables(clock: FakeClock) -> None:
-    engine = open_engine(None)
-    prepare(engine, clock)
-    with engine.connect() as connection:
+def test_the_migrations_create_exactly_the_declared_tables() -> None:
+    with open_engine(None).connect() as connection:
+        Schema().migrate(connection)
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
 
 
