@@ -47,6 +47,13 @@ ROWS = {
         Row("batch.seconds", "1,000 placed, one request", "s", 1.5),
         Row("singly.seconds", "1,000 placed, a request each", "s", 1),
         Row("delete.seconds", "1,000 deleted", "s", 0.5),
+        Row("array.seconds", "an array of 1,000 placed", "s", 5),
+    ),
+    "tasks": (
+        Row("tasks.seconds", "2,000 tasks on two slots", "s", 1, "hyperqueue"),
+        Row("tasks.cpu", "  CPU time per task", "ms", 1, "hyperqueue"),
+        Row("tasks.seconds", "2,000 tasks on two slots", "s", 0.5, "xargs"),
+        Row("tasks.cpu", "  CPU time per task", "ms", 0.5, "xargs"),
     ),
 }
 
@@ -56,6 +63,18 @@ def measure(rounds: int = ROUNDS) -> Iterator[Result]:
         systems = ["rmctl", *filter(_is_available, dict.fromkeys(row.peer for row in rows))]
         medians = _run_alternately(scenario, systems, rounds)
         yield from (_compare(row, medians) for row in rows)
+    yield from _growth()
+
+
+def _growth() -> Iterator[Result]:
+    """Compare an array of 100,000 tasks with one of 10,000, in a single round."""
+    small, large = (run_isolated("tasks", "rmctl", scale) for scale in (5, 50))
+    for name, unit, before, after in (
+        ("10,000 → 100,000 tasks", "ms per task", small["tasks.seconds"] / 10, large["tasks.seconds"] / 100),
+        ("  server memory", "MiB", small["server.memory"], large["server.memory"]),
+    ):
+        text = f"{_number(before)} → {_number(after)} {unit}, {after / before:.2f} ×"
+        yield Result(name, text, f"≤ {MAX_GROWTH} ×", after / before <= MAX_GROWTH)
 
 
 def _is_available(peer: str) -> bool:

@@ -75,6 +75,10 @@ class Nomad(Scheduler):
     def submit(self, names: Sequence[str], command: Sequence[str]) -> None:
         self.send_concurrently([self.create_request(name, command) for name in names])
 
+    def place_array(self, name: str, count: int) -> None:
+        self.send(self.create_request(name, SLEEP, count))
+        self.wait(name, count)
+
     def delete(self, names: Sequence[str]) -> None:
         self.run("nomad", "job", "stop", "-purge", "-detach", "-yes", *names)
 

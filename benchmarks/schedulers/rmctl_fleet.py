@@ -1,4 +1,7 @@
-"""Drives rmctl with its default settings. Run as a program, this module simulates nodes."""
+"""Drives rmctl with its default settings.
+
+Run as a program, this module simulates nodes.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from http.client import HTTPConnection
 from typing import Any
 
 from benchmarks.schedulers.meter import until
-from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, JobState, Request, Scheduler
+from benchmarks.schedulers.scheduler import JOB_VCPU, NODE_VCPU, SLEEP, JobState, Request, Scheduler
 from rmctl.cli.client.http import UnixConnection
 
 API = "/apis/rmctl/v1"
@@ -29,10 +32,10 @@ class Rmctl(Scheduler):
         self.start_daemon("server", "rmctl", "server", "--data", str(self._data))
         until(lambda: self.serves("/readyz"), "the server")
 
-    def add_node(self, name: str, vcpu: float = NODE_VCPU) -> None:
+    def add_node(self, name: str) -> None:
         token = self.run("rmctl", "node", "token", name).strip()
         identity = (f"--server={self._agents_address}", f"--node={name}", f"--token={token}", f"--data={name}")
-        self.start_daemon(name, "rmctl", "agent", *identity, f"--capacity={vcpu}", "--engine=none", "--no-gpus")
+        self.start_daemon(name, "rmctl", "agent", *identity, f"--capacity={NODE_VCPU}", "--engine=none", "--no-gpus")
         until(lambda: self.serves(f"{API}/nodes/{name}"), f"node {name}", 0.1)
         self.run("rmctl", "wait", f"node/{name}")
 
@@ -52,6 +55,16 @@ class Rmctl(Scheduler):
     def submit(self, names: Sequence[str], command: Sequence[str]) -> None:
         documents = [_bundle(name, command) for name in names]
         self.send(Request("POST", f"{API}/batch", {"documents": documents, "fieldManager": "bench"}))
+
+    def submit_array(self, name: str, command: Sequence[str], tasks: int, slots: int) -> None:
+        self.send(Request("POST", f"{PROJECT}/bundles", _bundle(name, command, tasks=tasks, count=slots)))
+
+    def place_array(self, name: str, count: int) -> None:
+        """Poll the task list, because the job's status is updated only once per second."""
+        self.submit_array(name, SLEEP, count, count)
+        path = f"{PROJECT}/jobs/{name}.primary.main/tasks?limit=1"
+        until(lambda: self.serves(path), "the array's job")
+        until(lambda: self.get(path)["counts"]["slots"] >= count, "the array's slots", 0.05)
 
     def delete(self, names: Sequence[str]) -> None:
         self.run("rmctl", "delete", "bundle", *names, "--no-wait")

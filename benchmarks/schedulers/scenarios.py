@@ -1,13 +1,19 @@
-"""The workloads. Run as a program, this module measures one of them and prints the results as JSON."""
+"""The workloads.
+
+Run as a program, this module measures one of them and prints the results as JSON.
+"""
 
 from __future__ import annotations
 
 import json
 import os
 import select
+import subprocess
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from statistics import median
 
 from benchmarks.schedulers.meter import TIMEOUT_SECONDS, Meter, elapsed, memory_mib, sleepers, until
@@ -17,6 +23,8 @@ from benchmarks.schedulers.sandbox import prepare_namespaces
 from benchmarks.schedulers.scheduler import SLEEP, TRUE, Scheduler
 
 SCHEDULERS = {"rmctl": Rmctl, "nomad": Nomad}
+TASKS = 2000
+SLOTS = 2
 REPEATS = 7
 """The number of samples behind each latency."""
 
@@ -95,13 +103,56 @@ def control_plane(system: str, meter: Meter, scale: float) -> None:
     with meter.step("singly", jobs):
         scheduler.send_concurrently([scheduler.create_request(name, SLEEP) for name in _names("singly", jobs)])
         scheduler.wait("singly", jobs)
+    with meter.step("array", jobs):
+        scheduler.place_array("array", jobs)
+
+
+def tasks(system: str, meter: Meter, scale: float) -> None:
+    """Run short tasks on two slots."""
+    count = round(TASKS * scale)
+    run = {"rmctl": _rmctl_tasks, "hyperqueue": _hyperqueue_tasks, "xargs": _xargs_tasks}[system](count, meter)
+    meter.settle()
+    with meter.step("tasks", count):
+        run()
+
+
+def _rmctl_tasks(count: int, meter: Meter) -> Callable[[], object]:
+    rmctl = Rmctl()
+    rmctl.start_server()
+    rmctl.add_node("one")
+    rmctl.watch()
+
+    def run(name: str, total: int) -> None:
+        rmctl.submit_array(name, TRUE, total, SLOTS)
+        rmctl.wait(name, 1, "completed")
+        meter.values["server.memory"] = memory_mib([rmctl.daemons["server"].pid])
+
+    run("warm", SLOTS)
+    return lambda: run("array", count)
+
+
+def _hyperqueue_tasks(count: int, _meter: Meter) -> Callable[[], object]:
+    command = (os.environ["RMCTL_PEERS"], str(Path(__file__).with_name("hyperqueue_peer.py")), str(count), str(SLOTS))
+    with Path("hyperqueue.log").open("w") as log:
+        peer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0)
+    assert b"ready\n" in peer.stdout  # reads up to that line
+
+    def run() -> None:
+        peer.stdin.write(b"go\n")
+        assert b"done\n" in peer.stdout
+
+    return run
+
+
+def _xargs_tasks(count: int, _meter: Meter) -> Callable[[], object]:
+    return lambda: subprocess.run(("xargs", f"-P{SLOTS}", "-n1", *TRUE), input=b"x\n" * count, check=True)
 
 
 def _names(prefix: str, count: int) -> list[str]:
     return [f"{prefix}{number:05}" for number in range(count)]
 
 
-SCENARIOS = {"processes": processes, "control-plane": control_plane}
+SCENARIOS = {"processes": processes, "control-plane": control_plane, "tasks": tasks}
 
 
 def main(scenario: str, system: str, scale: str) -> None:

@@ -67,6 +67,10 @@ class Scheduler(ABC):
         """Submit jobs in the fastest way that the API offers."""
 
     @abstractmethod
+    def place_array(self, name: str, count: int) -> None:
+        """Submit one job with `count` concurrent tasks, and return once all of them have a node."""
+
+    @abstractmethod
     def delete(self, names: Sequence[str]) -> None:
         """Delete jobs with the command line, without waiting for them to stop."""
 

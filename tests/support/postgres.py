@@ -24,6 +24,7 @@ from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import open_engine
 from rmctl.store.cluster.postgres.store import Limits, PostgresStore
 from rmctl.store.db.schema import Schema
+from rmctl.store.db.tables import metadata
 from rmctl.store.environment import Environment
 from tests.support.waiting import until
 
@@ -134,7 +135,7 @@ def _with_tables() -> str:
 def emptied() -> str:
     """The URL of a database with empty tables. Reusing one database is faster than creating a new one."""
     url = _with_tables()
-    deletions = (f"DELETE FROM {table.name}" for table in reversed(schema.metadata.sorted_tables))
+    deletions = (f"DELETE FROM {table.name}" for table in reversed(metadata.sorted_tables))
     query(url, "; ".join(deletions))
     return url
 

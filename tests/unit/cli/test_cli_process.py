@@ -95,12 +95,13 @@ def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path,
 
 @pytest.mark.parametrize(("plural", "max_modules"), [("pools", 36), ("resources", 41)])
 def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, max_modules: int) -> None:
-    """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules."""
+    """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules, and no Typer."""
     for name, items in the_demo().items():
         api.lists(name, *items)
     api.on("GET /apis/rmctl/v1", Response({"resources": [{"name": name, "kind": name[:-1]} for name in the_demo()]}))
     code = (
-        "import sys, typer, http.client, json; floor = set(sys.modules); from rmctl.cli.main import main; "
+        "import sys, http.client, json, pathlib, typing, datetime; floor = set(sys.modules); "
+        "from rmctl.cli.main import main; "
         "c = main(sys.argv[1:]); print(c, *sorted(set(sys.modules) - floor), file=sys.stderr)"
     )
     line = [sys.executable, "-c", code, "--server", api.address, "get", plural]
@@ -110,7 +111,7 @@ def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, max_mo
     views = {name for name in modules if name.startswith("rmctl.cli.views.")}
     assert (exit_code, views) == ("0", {"rmctl.cli.views.summary", "rmctl.cli.views.wire"})
     ours = [name for name in modules if name.partition(".")[0] == "rmctl"]
-    assert set(modules) - {*ours, "__future__", "gc", "typer._click.decorators"} == set()
+    assert set(modules) - {*ours, "__future__", "gc"} == set()
     assert len(ours) <= max_modules, ours
 
 
