@@ -40,6 +40,10 @@ class InvalidSpec(JobRejected):
         super().__init__(INVALID_SPEC, detail)
 
 
+class DownloadFailed(AgentError):
+    """The server did not deliver a blob. The download can be retried."""
+
+
 class InvalidSettings(AgentError):
     """The agent cannot start with these settings."""
 

@@ -13,6 +13,7 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import AsyncGenerator
 from dataclasses import replace as replace_settings
 from pathlib import Path
 
@@ -187,6 +188,7 @@ class Agent:
                 watch = NoticeWatcher(MetadataService(self._metadata), self._outbox.add_notice)
                 watching.start_soon(supervised, watch.run)
             await watching.start(self._images.watch)
+            await watching.start(self._supervisor.blobs.watch, self._read_blob)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             space = self._settings.log_space_mib * 1024 * 1024
@@ -250,6 +252,9 @@ class Agent:
         if instance is not None and not facts.alive:
             await self._tails.ship(instance)
         await self._outbox.report(facts)
+
+    def _read_blob(self, project: str, digest: str) -> AsyncGenerator[wire.BlobChunk, None]:
+        return self._connection.read_blob(wire.BlobRequest(credential=self._credential, project=project, digest=digest))
 
     def _engine_changed(self) -> None:
         """Report the new inventory, and remove containers left over from before the engine changed."""

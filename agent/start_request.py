@@ -12,6 +12,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import TOO_OLD_FOR_BATCH, TOO_OLD_FOR_FILES, TOO_OLD_FOR_HANDOVER
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
+from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.images import DIGEST, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
@@ -57,6 +58,8 @@ class JobFile:
     text: str = field(repr=False)
     fill: bool = False
     secret: bool = False
+    blob: str = ""
+    """The digest of an archive to unpack at `path`, instead of writing `text`."""
 
 
 @dataclass(frozen=True)
@@ -177,13 +180,16 @@ def from_wire(start: wire.Start) -> StartRequest:
         time_limit_seconds=start.time_limit_seconds,
     )
     _validate(request)
+    for file in start.files:
+        if file.blob and not BLOB_DIGEST.fullmatch(file.blob):
+            raise InvalidSpec(f"files.{file.path}.blob: expected a digest such as sha256:…")
     if start.run_as:
         raise InvalidSpec("runAs: this node can only run jobs as the agent's user")
     return request
 
 
 def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:
-    return tuple(JobFile(file.path, file.text, fill=file.fill, secret=file.secret) for file in files)
+    return tuple(JobFile(file.path, file.text, fill=file.fill, secret=file.secret, blob=file.blob) for file in files)
 
 
 def _environment(start: wire.Start) -> dict[str, str]:

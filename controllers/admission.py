@@ -70,6 +70,10 @@ class Lookups(Protocol):
         """Return True if the secret exists and contains the key."""
         ...
 
+    def blob(self, project: str, digest: str) -> bool:
+        """Return True if the blob has been uploaded to the project."""
+        ...
+
     def criteria(self) -> Collection[str]:
         """Return the valid ranking criteria. Empty if they are unknown, for example when validating offline."""
         ...

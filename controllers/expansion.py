@@ -506,7 +506,7 @@ def _files_of_run(spec: JobSpec) -> Document:
     if spec.reload_signal is None:
         return {path: file.content for path, file in spec.files.items()}
     return {
-        path: "text" if file.secret is None else file.content
+        path: file.content if file.digest is None else "text"
         for path, file in spec.files.items()
-        if file.secret is not None or path.startswith("/")
+        if file.digest is None or path.startswith("/")
     }

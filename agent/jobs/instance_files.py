@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from anyio import to_thread
+from anyio import CapacityLimiter, to_thread
 
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs import job_files
+from rmctl.agent.jobs import job_files, unpacking
+from rmctl.agent.jobs.blob_cache import BlobCache
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import resolve_files
 from rmctl.agent.jobs.instance import JobInstance
-from rmctl.agent.jobs.job_files import FileLocations
+from rmctl.agent.jobs.job_files import UNPACKED_SUFFIX, FileLocations
 from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.start_request import JobFile, StartRequest
+
+MAX_CONCURRENT_UNPACKS = 4
 
 
 class InstanceFiles:
@@ -28,6 +31,9 @@ class InstanceFiles:
         self._images = images
         self._memory = SecretMemory(data)
         self.prepared = PreparedFiles(self._memory)
+        self.blobs = BlobCache(data / "blobs")
+        self._unpack_limiter = CapacityLimiter(MAX_CONCURRENT_UNPACKS)
+        """Keeps slow unpacks out of the shared thread pool, where they would delay the journal and other starts."""
 
     async def write(
         self, request: StartRequest, directory: InstanceDirectory, files: Sequence[JobFile]
@@ -37,20 +43,23 @@ class InstanceFiles:
         Raises JobRejected, EngineError and OSError.
         """
         locations = self._locations(request, directory)
-        if not files and not locations.record.exists():
+        if not files and not locations.record.exists() and not locations.unpacked.exists():
             return {}
         user = request.container.user if request.image else None
         if user == "" and any(file.secret for file in files):
             image = self._images.name_for_engine(request.image, request.container.image_digest)
             user = await self._images.call(lambda engine: engine.user_of_image(image))
         return await to_thread.run_sync(
-            lambda: job_files.write(files, locations, lambda: self._memory.open(request.instance), user)
+            lambda: unpacking.write_all(
+                files, locations, self.blobs.path, lambda: self._memory.open(request.instance), user
+            ),
+            limiter=self._unpack_limiter if any(file.blob for file in files) else None,
         )
 
     async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int) -> None:
         """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
         request = instance.request
-        resolved = resolve_files(files, request, self._address)
+        resolved = resolve_files((file for file in files if not file.blob), request, self._address)
         await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.directory))
         await instance.signal(signal)
 
@@ -64,6 +73,7 @@ class InstanceFiles:
     def forget(self, name: str) -> None:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)
+        self._record(name).with_suffix(UNPACKED_SUFFIX).unlink(missing_ok=True)
 
     def _locations(self, request: StartRequest, directory: InstanceDirectory) -> FileLocations:
         return FileLocations(

@@ -27,6 +27,7 @@ MOUNTED_SECRET_MODE = 0o444
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 NO_SPACE = "no disk space left for the job's files"
 FIELD = "files"
+UNPACKED_SUFFIX = ".unpacked"
 TEMP_NAME = ".rmctl-new"
 """The temporary name of a file that is being written."""
 
@@ -44,6 +45,11 @@ class FileLocations:
     name: str
     mounts: Path
     record: Path
+
+    @property
+    def unpacked(self) -> Path:
+        """Like `record`, for the entries of blobs."""
+        return self.record.with_suffix(UNPACKED_SUFFIX)
 
 
 def write(
@@ -83,6 +89,12 @@ def rewrite(files: Sequence[JobFile], directories: FileLocations) -> None:
                 _put(directories, file.path, file.text)
 
 
+def remove_dropped(files: Sequence[JobFile], directories: FileLocations) -> None:
+    """Remove the files that the job no longer declares. A blob may then provide the same paths."""
+    with _recorded(files, directories):
+        pass
+
+
 def secrets_to_mask(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Mapping[str, str]:
     """Return all secrets to mask in a job's log, keyed by variable name or file path."""
     return {**secrets, **{file.path: file.text for file in files if file.secret}}
@@ -97,7 +109,7 @@ def _recorded(files: Sequence[JobFile], directories: FileLocations) -> Iterator[
     """Record the file list before writing, and afterwards remove the files that the job no longer declares."""
     record = read_json(directories.record) or {"paths": []}
     previous, paths = set(record["paths"]), {file.path for file in files if not file.path.startswith("/")}
-    try:
+    with reporting_full_disk():
         if paths - previous:
             directories.record.parent.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
             replace_json(directories.record, {"paths": sorted(paths | previous)})
@@ -106,27 +118,38 @@ def _recorded(files: Sequence[JobFile], directories: FileLocations) -> Iterator[
             for path in previous - paths:
                 _remove(directories, path)
             replace_json(directories.record, {"paths": sorted(paths)})
+
+
+@contextmanager
+def reporting_full_disk() -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise (OSError(error.errno, NO_SPACE) if error.errno in DISK_FULL_ERRNOS else error) from error
 
 
 def _put(directories: FileLocations, path: str, content: str | Path) -> None:
-    """Atomically replace an entry in the job directory with a regular file, or with a symlink if given a Path."""
-    with _parent(directories, path) as (parent, name):
-        with suppress(FileNotFoundError):
+    """Write a text file to the job directory, or a symlink if given a Path."""
+    with _parent(directories, path) as (parent, _):
+        replace_entry(parent, path, str(content) if isinstance(content, Path) else [content.encode()], MODE)
+
+
+def replace_entry(parent: int, path: str, content: Iterable[bytes] | str, mode: int) -> None:
+    """Atomically replace `path`, whose directory is `parent`, with a file, or with a symlink if given a string."""
+    with suppress(FileNotFoundError):
+        os.unlink(TEMP_NAME, dir_fd=parent)
+    try:
+        if isinstance(content, str):
+            os.symlink(content, TEMP_NAME, dir_fd=parent)
+        else:
+            _create(TEMP_NAME, content, mode, parent=parent)
+        os.rename(TEMP_NAME, path.rpartition("/")[2], src_dir_fd=parent, dst_dir_fd=parent)
+    except OSError as error:
+        with suppress(OSError):
             os.unlink(TEMP_NAME, dir_fd=parent)
-        try:
-            if isinstance(content, Path):
-                os.symlink(content, TEMP_NAME, dir_fd=parent)
-            else:
-                _create(TEMP_NAME, content, MODE, parent=parent)
-            os.rename(TEMP_NAME, name, src_dir_fd=parent, dst_dir_fd=parent)
-        except OSError as error:
-            with suppress(OSError):
-                os.unlink(TEMP_NAME, dir_fd=parent)
-            if isinstance(error, IsADirectoryError):
-                raise JobRejected(NO_PROGRAM, f'{FIELD}: "{path}" is a directory on this node') from error
-            raise
+        if isinstance(error, IsADirectoryError):
+            raise JobRejected(NO_PROGRAM, f'{FIELD}: "{path}" is a directory on this node') from error
+        raise
 
 
 def _remove(directories: FileLocations, path: str) -> None:
@@ -145,10 +168,12 @@ def _parent(directories: FileLocations, path: str) -> Iterator[tuple[int, str]]:
         os.close(handle)
 
 
-def _create(path: str | Path, text: str, mode: int, *, parent: int | None = None, owner: int | None = None) -> None:
+def _create(
+    path: str | Path, content: Iterable[bytes], mode: int, *, parent: int | None = None, owner: int | None = None
+) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     with os.fdopen(os.open(path, flags, PRIVATE_FILE, dir_fd=parent), "wb") as file:
-        file.write(text.encode())
+        file.writelines(content)
         if owner is not None:
             os.fchown(file.fileno(), owner, -1)
         os.fchmod(file.fileno(), mode)
@@ -160,7 +185,7 @@ def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
     Space is allocated first, so the old content survives if the disk is full.
     """
     mounts_dir.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-    path, data = mounts_dir / _name(file), file.text.encode()
+    path, data = mounts_dir / mount_name(file), file.text.encode()
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE), "wb") as opened:
         os.fchmod(opened.fileno(), MODE)
         if data:
@@ -171,17 +196,17 @@ def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
 
 
 def _write_secret(file: JobFile, memory: Path, user: str | None) -> Path:
-    path = memory / _name(file)
+    path, content = memory / mount_name(file), [file.text.encode()]
     path.unlink(missing_ok=True)
     uid = (user or "0").partition(":")[0]
     if uid == "0":
-        _create(path, file.text, SECRET_MODE)
+        _create(path, content, SECRET_MODE)
     elif uid.isdecimal() and os.getuid() == 0:
-        _create(path, file.text, SECRET_MODE, owner=int(uid))
+        _create(path, content, SECRET_MODE, owner=int(uid))
     else:
-        _create(path, file.text, MOUNTED_SECRET_MODE)
+        _create(path, content, MOUNTED_SECRET_MODE)
     return path
 
 
-def _name(file: JobFile) -> str:
+def mount_name(file: JobFile) -> str:
     return hashlib.sha256(file.path.encode()).hexdigest()[:32]

@@ -97,6 +97,7 @@ class Supervisor:
         self._report = report
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
+        self.blobs = self._files.blobs
         self.job_data = JobData(data, images)
         self._shares = shares
         """The host directories that containers may mount."""
@@ -208,6 +209,8 @@ class Supervisor:
             return Deferred("this instance's directory is missing; it must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
             return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
+        if (download := await self.blobs.ensure(request.project, files)) is not None:
+            return download
         if image is not None:
             await self._images.refresh()
         if (delay := await self._remove_predecessors(request)) is not None:

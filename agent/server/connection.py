@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -15,12 +15,12 @@ from anyio import CancelScope, create_task_group, move_on_after, sleep, to_threa
 from anyio.abc import TaskGroup
 from grpc import aio
 
-from rmctl.agent.errors import InvalidSettings, JoinRejected, NewEpoch, StreamLost
+from rmctl.agent.errors import DownloadFailed, InvalidSettings, JoinRejected, NewEpoch, StreamLost
 from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
 from rmctl.agent.server.session import AgentComponents, Session
 from rmctl.api.listeners import is_loopback
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.agent_pb2_grpc import AgentsStub
+from rmctl.api.proto.agent_pb2_grpc import AgentsStub, BlobsStub
 
 INITIAL_DELAY_SECONDS = 0.5
 FAST_RETRIES = 8
@@ -31,13 +31,13 @@ IDLE_WAIT_SECONDS = 5.0
 """How long to wait for running commands before a Hello. If a start takes longer, it is reported as starting."""
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 SOCKET_PATH_BYTES = 107
-OPTIONS = (
+DOWNLOAD_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
-    ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat response triggers a ping
 )
+OPTIONS = (*DOWNLOAD_OPTIONS, ("grpc.http2.bdp_probe", 0))  # otherwise every heartbeat response triggers a ping
 FAILOVER_OPTIONS = (
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 3000),
@@ -141,7 +141,7 @@ class ServerConnection:
             await self._parts.commands.wait_until_idle()
         errors: list[BaseException] = []
         try:
-            new_channel = await self._channel()
+            new_channel = await self._channel(self._options)
         except OSError as unreachable:
             return f"{self._target.name}: {unreachable}"
         async with new_channel as channel:
@@ -165,15 +165,24 @@ class ServerConnection:
             raise InvalidSettings(f"--server: {self._target.name} requires TLS: use --server tls://{self._target.name}")
         return "; ".join(_describe(error) for error in errors)
 
-    async def _channel(self) -> aio.Channel:
+    async def read_blob(self, request: wire.BlobRequest) -> AsyncGenerator[wire.BlobChunk, None]:
+        """Stream a blob over its own connection, so that it delays no heartbeat. Raises DownloadFailed and OSError."""
+        try:
+            async with await self._channel(DOWNLOAD_OPTIONS) as channel:
+                async for chunk in BlobsStub(channel).Read(request):
+                    yield chunk
+        except aio.AioRpcError as error:
+            raise DownloadFailed(error.details() or error.code().name) from None
+        except JoinRejected as error:
+            raise DownloadFailed(str(error)) from None
+
+    async def _channel(self, options: Sequence[tuple[str, int]]) -> aio.Channel:
         """Open a channel. Raises OSError if the server is unreachable, and JoinRejected if its CA does not match."""
         name, host, port = self._target
         if not host:
-            return aio.insecure_channel(name, options=self._options)
+            return aio.insecure_channel(name, options=options)
         credentials = await to_thread.run_sync(self._trust.credentials, host, port)
-        return aio.secure_channel(
-            name, credentials, options=(*self._options, ("grpc.ssl_target_name_override", SERVER_NAME))
-        )
+        return aio.secure_channel(name, credentials, options=(*options, ("grpc.ssl_target_name_override", SERVER_NAME)))
 
     def _on_welcome(self, welcome: wire.Welcome) -> None:
         self._was_welcomed = True

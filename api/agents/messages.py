@@ -315,7 +315,7 @@ def _start(command: StartJob) -> wire.Start:
 
 
 def _file(file: File) -> wire.File:
-    return wire.File(path=file.path, text=file.text, fill=file.fill, secret=file.secret)
+    return wire.File(path=file.path, text=file.text, fill=file.fill, secret=file.secret, blob=file.blob)
 
 
 def _container(command: StartJob) -> wire.Container:

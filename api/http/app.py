@@ -21,6 +21,7 @@ from rmctl.api.http.kubernetes.nodes import CoreNodeRoutes
 from rmctl.api.http.metrics import Metrics
 from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
 from rmctl.api.http.operations.backups import BackupRoutes
+from rmctl.api.http.operations.blobs import BlobRoutes
 from rmctl.api.http.operations.definitions import DefinitionRoutes
 from rmctl.api.http.operations.diagnosis import DiagnosisRoutes, ReplayRoutes
 from rmctl.api.http.operations.drains import DrainRoutes
@@ -111,6 +112,7 @@ def build(services: Services) -> Starlette:
         *EffectRoutes(services, threads).routes(),
         *RemovalRoutes(services, threads).routes(),
         *SecretRoutes(services, threads).routes(),
+        *BlobRoutes(services, threads).routes(),
         *ExecRoutes(services, threads).routes(),
         *BackupRoutes(services, threads).routes(),
         *DiagnosisRoutes(services, threads).routes(),

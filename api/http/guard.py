@@ -38,7 +38,7 @@ def guarded(route: Route, refused_requests: DeniedRequestLog) -> Route:
         caller = messages.caller(request)
         try:
             authorize(caller, permission, request.path_params, request.query_params)
-            await _check_dry_run(request, permission, in_body=True)
+            await _check_dry_run(request, permission, in_body=not permission.streams)
             return await endpoint(request)
         except Denied as denied:
             await refused_requests.record_authenticated(caller, denied.message, request.method, request.url.path)

@@ -14,6 +14,8 @@ from rmctl.api.http.services import Caller
 
 ROOT = "/apis/rmctl/v1"
 SECRETS = f"{ROOT}/namespaces/{{project}}/secrets"
+BLOB = f"{ROOT}/namespaces/{{project}}/blobs/sha256:{{hash}}"
+"""No resource name contains a colon, so this does not hide a custom kind named `blob`."""
 ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 RULES_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews"
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
@@ -48,6 +50,8 @@ class Permission(NamedTuple):
     """Whether the route supports `dryRun`. If not, a dry-run request is rejected."""
     redacts: bool = False
     """Whether the route applies `projects.redact` to nodes and pools, so that project-scoped tokens can read them."""
+    streams: bool = False
+    """Whether the route reads a binary body itself, which is then not searched for `dryRun`."""
 
     def action(self, plural: str) -> str:
         """Return the verb, followed by the plural name of the requested kind, if any."""
@@ -156,6 +160,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         "PUT": Permission("operator", "set secrets", Reach.PATH),
         "DELETE": Permission("operator", "delete secrets", Reach.PATH),
     },
+    BLOB: dict.fromkeys(("GET", "PUT"), Permission("operator", "upload files", Reach.PATH, streams=True)),
     f"{ROOT}/diagnosis": {"GET": Permission("admin", "diagnose the server")},
     f"{ROOT}/server/stop": {"POST": Permission("admin", "stop the server")},
     f"{ROOT}/tokens": {"POST": Permission("admin", "issue join tokens")},

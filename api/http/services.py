@@ -25,6 +25,7 @@ from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MIB
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles
@@ -143,6 +144,9 @@ class Services:
     """Fetches the catalogs that a pool would get, by tier. None if the server has no cloud provider."""
     secrets: SecretFiles | None = None
     """Storage for secret values. None if this server does not store secrets."""
+    max_blob_bytes: int = DEFAULT_MAX_MIB * MIB
+    total_blob_bytes: int = DEFAULT_TOTAL_MIB * MIB
+    """The limits for the gzipped size of one blob, and of all blobs."""
     attach_dev_session: Callable[[Ref, Path, Path], None] | None = None
     """Delegates a kind's reconciles to a development session, given its project, file and socket.
 

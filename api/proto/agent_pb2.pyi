@@ -53,6 +53,55 @@ EXITED: State.ValueType  # 6
 Global___State: _TypeAlias = State  # noqa: Y015
 
 @_typing.final
+class BlobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    PROJECT_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    credential: _builtins.str
+    """The node's secret, as in Hello."""
+    project: _builtins.str
+    digest: _builtins.str
+    """The SHA-256 digest of the uncompressed archive, such as sha256:…."""
+    def __init__(
+        self,
+        *,
+        credential: _builtins.str = ...,
+        project: _builtins.str = ...,
+        digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "digest", b"digest", "project", b"project"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BlobRequest: _TypeAlias = BlobRequest  # noqa: Y015
+
+@_typing.final
+class BlobChunk(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    total_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        total_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BlobChunk: _TypeAlias = BlobChunk  # noqa: Y015
+
+@_typing.final
 class Up(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1404,6 +1453,7 @@ class File(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     FILL_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    BLOB_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Relative to the job directory. For a container, it may also be an absolute path inside the container."""
     text: _builtins.str
@@ -1411,6 +1461,10 @@ class File(_message.Message):
     """Resolve references in the text, as in `env`."""
     secret: _builtins.bool
     """Store the file in memory, readable only by the job."""
+    blob: _builtins.str
+    """The digest of a blob to unpack at `path`, which may then be `.`. Requires the capability `batch`. WriteFiles leaves
+    blobs unchanged.
+    """
     def __init__(
         self,
         *,
@@ -1418,10 +1472,11 @@ class File(_message.Message):
         text: _builtins.str = ...,
         fill: _builtins.bool = ...,
         secret: _builtins.bool = ...,
+        blob: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fill", b"fill", "path", b"path", "secret", b"secret", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "fill", b"fill", "path", b"path", "secret", b"secret", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -98,3 +98,77 @@ class Agents(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class BlobsStub(object):
+    """Missing associated documentation comment in .proto file."""
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Read = channel.unary_stream(
+                '/rmctl.agent.v1.Blobs/Read',
+                request_serializer=rmctl_dot_api_dot_proto_dot_agent__pb2.BlobRequest.SerializeToString,
+                response_deserializer=rmctl_dot_api_dot_proto_dot_agent__pb2.BlobChunk.FromString,
+                _registered_method=True)
+
+
+class BlobsServicer(object):
+    """Missing associated documentation comment in .proto file."""
+
+    def Read(self, request, context):
+        """Streams a gzipped tar archive. Fails with PERMISSION_DENIED unless a command for this node that has not been
+        applied yet refers to the blob.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_BlobsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Read': grpc.unary_stream_rpc_method_handler(
+                    servicer.Read,
+                    request_deserializer=rmctl_dot_api_dot_proto_dot_agent__pb2.BlobRequest.FromString,
+                    response_serializer=rmctl_dot_api_dot_proto_dot_agent__pb2.BlobChunk.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'rmctl.agent.v1.Blobs', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('rmctl.agent.v1.Blobs', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Blobs(object):
+    """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def Read(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/rmctl.agent.v1.Blobs/Read',
+            rmctl_dot_api_dot_proto_dot_agent__pb2.BlobRequest.SerializeToString,
+            rmctl_dot_api_dot_proto_dot_agent__pb2.BlobChunk.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -67,3 +67,34 @@ class AgentsServicer(metaclass=_abc_1.ABCMeta):
         """
 
 def add_AgentsServicer_to_server(servicer: AgentsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class BlobsStub:
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> BlobsAsyncStub: ...
+    Read: _grpc.UnaryStreamMultiCallable[_agent_pb2.BlobRequest, _agent_pb2.BlobChunk]
+    """Streams a gzipped tar archive. Fails with PERMISSION_DENIED unless a command for this node that has not been
+    applied yet refers to the blob.
+    """
+
+@_typing.type_check_only
+class BlobsAsyncStub(BlobsStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Read: _aio.UnaryStreamMultiCallable[_agent_pb2.BlobRequest, _agent_pb2.BlobChunk]  # type: ignore[assignment]
+    """Streams a gzipped tar archive. Fails with PERMISSION_DENIED unless a command for this node that has not been
+    applied yet refers to the blob.
+    """
+
+class BlobsServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def Read(
+        self,
+        request: _agent_pb2.BlobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_agent_pb2.BlobChunk], _abc.AsyncIterator[_agent_pb2.BlobChunk]]:
+        """Streams a gzipped tar archive. Fails with PERMISSION_DENIED unless a command for this node that has not been
+        applied yet refers to the blob.
+        """
+
+def add_BlobsServicer_to_server(servicer: BlobsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -14,7 +14,7 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, RemoteDisconnected
 from io import BytesIO
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import IO, Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.cli import messages
@@ -47,6 +47,13 @@ class ClientCredentials(NamedTuple):
     token: str | None = None
     authority: str | None = None
     certificate: str | None = None
+
+
+class Upload(NamedTuple):
+    """A request body that is streamed from a file."""
+
+    file: IO[bytes]
+    size: int
 
 
 class UnixConnection(HTTPConnection):
@@ -132,6 +139,19 @@ class Client:
             file.write(chunk)
         return {name.lower(): text for name, text in response.headers.items()}
 
+    def head(self, path: str) -> tuple[int, Mapping[str, str]]:
+        """Send a HEAD request, and return the status code and the headers, keyed by lowercase name."""
+        response = self._request_on_shared("HEAD", path, None, "application/json")
+        self._read_body(response)
+        return response.status, {name.lower(): text for name, text in response.headers.items()}
+
+    def upload(self, path: str, file: IO[bytes], size: int) -> None:
+        """PUT a gzipped file. Raises ApiStatusError or Unreachable."""
+        file.seek(0)
+        body = Upload(file, size)
+        with closing(self):  # later requests must not inherit the long timeout
+            self.send("PUT", path, body, content_type="application/gzip", timeout_seconds=LONG_RESPONSE_TIMEOUT_SECONDS)
+
     def stream(
         self, path: str, query: Mapping[str, str], *, left: Callable[[], float | None] = lambda: None
     ) -> Generator[bytes, None, None]:
@@ -205,7 +225,7 @@ class Client:
         content_type: str,
         timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> HTTPResponse:
-        """Send a request on the shared connection. If the server has closed it, retry a GET on a new connection."""
+        """Send a request on the shared connection. If the server has closed it, retry a read on a new connection."""
         if timeout_seconds > RESPONSE_TIMEOUT_SECONDS:
             self.close()
         if self._connection is not None:
@@ -213,7 +233,7 @@ class Client:
                 return self._request(self._connection, method, target, body, content_type)
             except _ConnectionClosed as error:
                 self.close()
-                if method != "GET":
+                if method not in ("GET", "HEAD"):
                     raise self._connection_lost(error) from None
         self._connection = self._connect()
         if self._connection.sock is not None:
@@ -303,7 +323,11 @@ class Client:
         self, connection: HTTPConnection, method: str, target: str, body: object, content_type: str
     ) -> HTTPResponse:
         headers = {"Accept": "application/json", "User-Agent": f"rmctl/{VERSION}", STORED_NAMES_HEADER: "true"}
-        data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
+        data: IO[bytes] | bytes | None
+        if isinstance(body, Upload):
+            data, headers["Content-Length"] = body.file, str(body.size)
+        else:
+            data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
         if data is not None:
             headers["Content-Type"] = content_type
         if self.address.scheme != "unix":

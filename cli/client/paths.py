@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from urllib.parse import quote
+
 from rmctl.cli.client.kinds import KindName
 from rmctl.cli.client.targets import ALL_PROJECTS, Target
 
@@ -44,3 +46,7 @@ def collection(kind: KindName, project: str) -> str:
 
 def item(target: Target, project: str) -> str:
     return f"{collection(target.kind, project)}/{target.name}"
+
+
+def blob(project: str, digest: str) -> str:
+    return f"{ROOT}/namespaces/{quote(project, safe='')}/blobs/{digest}"

@@ -15,6 +15,7 @@ from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
 from rmctl.cli.client.undoing import await_guards, created_lines, item_name
+from rmctl.cli.client.uploads import upload_missing
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
@@ -95,6 +96,7 @@ def apply(
     else:
         body = {"fieldManager": MANAGER, "dryRun": False, "force": force_conflicts}
         undo = {"undoOnFailure": {"timeoutSeconds": timeout_seconds}} if undo_on_failure else {}
+        _upload_blobs(session, manifests, force=force_conflicts)
         response = _post(session, paths.BATCH, body | undo, manifests)
         items, guards = response.get("items", []), response.get("undoGuards", [])
     if output_format in ("json", "yaml"):
@@ -156,9 +158,17 @@ def send(session: Session, manifests: Sequence[Manifest], *, dry_run: bool, forc
 
     Raises BadManifest, with the file and line, for fields that the server rejects.
     """
+    if not dry_run:
+        _upload_blobs(session, manifests, force=force)
     body = {"fieldManager": MANAGER, "dryRun": dry_run, "force": force}
     items: list[Item] = _post(session, paths.BATCH, body, manifests).get("items", [])
     return items
+
+
+def _upload_blobs(session: Session, manifests: Sequence[Manifest], *, force: bool) -> None:
+    blobs = [(manifest.project or session.project, blob) for manifest in manifests for blob in manifest.blobs]
+    for sent in upload_missing(session.client, blobs, lambda: send(session, manifests, dry_run=True, force=force)):
+        print_info(f"{sent.archive.name}: {sent}")
 
 
 def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence[Manifest]) -> Document:

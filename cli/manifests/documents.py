@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, Cause, Problem
-from rmctl.cli.manifests.file_inlining import BadFile, inline_files
+from rmctl.cli.manifests.file_inlining import BadFile, LocalBlob, inline_files
 from rmctl.cli.manifests.files import STDIN, Source, sources
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.canonical_json import Document
@@ -32,6 +32,7 @@ class Manifest:
     parsed: Parsed
     base: str = ""
     flat: bool = False
+    blobs: Sequence[LocalBlob] = ()
 
     @property
     def kind(self) -> str:
@@ -130,10 +131,10 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
         raise _field_error(source, lines, parsed, join_path(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, source.name, lines, parsed, base, flat)
     try:
-        inline_files(document, source.name)
+        blobs = inline_files(document, source.name)
     except BadFile as error:
         raise BadManifest([Problem(manifest.where(error.field), str(error))]) from None
-    yield manifest
+    yield replace(manifest, blobs=blobs) if blobs else manifest
 
 
 def _convert_flat_bundle(source: Source, lines: Lines, parsed: Parsed, value: Document, base: str) -> Document:

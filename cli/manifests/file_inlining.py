@@ -1,19 +1,31 @@
-"""Inlines the files that manifests reference with `from`, so that the server receives their contents."""
+"""Replaces each `from` in a manifest with the file's text, or with the digest of an archive to upload."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rmctl.cli.errors import BadManifest
 from rmctl.cli.manifests.files import STDIN, read_file
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
+from rmctl.resources.records.blobs import ROOT
+
+if TYPE_CHECKING:
+    from rmctl.cli.manifests.archives import Archive
 
 KIB = 1024
-MAX_FILE_BYTES = 256 * KIB
-"""The per-file limit. The server enforces the limit on the total."""
+MAX_BUNDLE_FILE_BYTES = 64 * KIB
+MAX_TEMPLATE_FILE_BYTES = 256 * KIB
+"""Larger files become blobs. The server enforces the same limits on the total of all texts."""
+
+
+class LocalBlob(NamedTuple):
+    """An archive, and the entry of `files` whose `blob` refers to it."""
+
+    entry: dict[str, Any]
+    archive: Archive
 
 
 class BadFile(Exception):
@@ -24,22 +36,46 @@ class BadFile(Exception):
         self.field = field
 
 
-def inline_files(document: Document, source: str) -> None:
-    """Replace each `from` with the contents of its file. `source` is the manifest's path. Raises BadFile."""
+class NotText(NamedTuple):
+    """Why a path cannot be inlined."""
+
+    reason: str
+
+
+def inline_files(document: Document, source: str) -> list[LocalBlob]:
+    """Replace each `from`, and return the blobs that the document now refers to. Raises BadFile.
+
+    `source` is the manifest's path.
+    """
     directory = Path() if source == STDIN else Path(source).parent
-    for path, files in _all_files(document.get("spec")):
+    archives: dict[Path, Archive] = {}
+    blobs = []
+    for files_field, files, limit in _all_files(document.get("spec")):
         for name, entry in files.items():
-            if isinstance(entry, dict) and "from" in entry:
-                field = join_path(path, name)
-                if "text" in entry:
-                    raise BadFile(field, "has both text and from; remove one of them")
-                text = _read(directory, entry["from"], f"{field}.from")
-                rest = {key: value for key, value in entry.items() if key != "from"}
+            if not (isinstance(entry, dict) and "from" in entry):
+                continue
+            field, local = join_path(files_field, name), entry["from"]
+            rest = {key: value for key, value in entry.items() if key != "from"}
+            if other := next((key for key in ("text", "blob") if key in rest), None):
+                raise BadFile(field, f"has both {other} and from; remove one of them")
+            path = _locate(directory, local, f"{field}.from")
+            if name == ROOT and path.is_file():
+                raise BadFile(f"{field}.from", f'"{local}" must be a directory, because "." is the job directory')
+            text = _read_text(path, local, f"{field}.from", limit)
+            if isinstance(text, str):
                 files[name] = {"text": text, **rest} if rest else text
+            elif rest.get("fill") or "each" in rest:
+                raise BadFile(f"{field}.from", f'"{local}" {text.reason}; fill and each require a small text file')
+            else:
+                if path not in archives:
+                    archives[path] = _pack(path, local, f"{field}.from")
+                files[name] = {"blob": archives[path].digest, **rest}
+                blobs.append(LocalBlob(files[name], archives[path]))
+    return blobs
 
 
-def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the path and value of `files`, for a template or for each job of a bundle."""
+def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any], int]]:
+    """Yield the path and value of `files`, and the size limit of a text, for a template or each job of a bundle."""
     if not isinstance(spec, dict):
         return
     jobs = spec.get("jobs")
@@ -47,25 +83,39 @@ def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any]]]:
     for path, part in (("spec", spec), *entries):
         files = part.get("files") if isinstance(part, dict) else None
         if isinstance(files, dict):
-            yield f"{path}.files", files
+            yield f"{path}.files", files, MAX_TEMPLATE_FILE_BYTES if part is spec else MAX_BUNDLE_FILE_BYTES
 
 
-def _read(directory: Path, name: Any, field: str) -> str:
+def _locate(directory: Path, name: Any, field: str) -> Path:
     if not isinstance(name, str) or not name or "\0" in name:
         raise BadFile(field, "expected a file path")
     path = directory / name
     if not path.resolve().is_relative_to(directory.resolve()):
         raise BadFile(field, f'"{name}" is outside the manifest directory')
+    return path
+
+
+def _read_text(path: Path, name: str, field: str, limit: int) -> str | NotText:
+    if path.is_dir():
+        return NotText("is a directory")
+    if path.is_file() and (size := path.stat().st_size) > limit:
+        return NotText(f"is {-(-size // KIB)} KiB, and the limit for text is {limit // KIB} KiB")
     try:
         data = read_file(str(path))
     except BadManifest as error:
         raise BadFile(field, f'"{name}": {error.problems[0].message}') from None
-    if len(data) > MAX_FILE_BYTES:
-        size = -(-len(data) // KIB)
-        raise BadFile(field, f'"{name}" is {size} KiB; the limit is 64 KiB in a bundle (256 KiB in a template)')
     if b"\0" in data:
-        raise BadFile(field, f'"{name}" is not a text file: it contains a NUL byte')
+        return NotText("contains a NUL byte")
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise BadFile(field, f'"{name}" is not a text file: invalid UTF-8 at byte {error.start}') from None
+        return NotText(f"has invalid UTF-8 at byte {error.start}")
+
+
+def _pack(path: Path, name: str, field: str) -> Archive:
+    from rmctl.cli.manifests.archives import Archive, CannotPack
+
+    try:
+        return Archive(path, name)
+    except CannotPack as error:
+        raise BadFile(field, error.message) from None

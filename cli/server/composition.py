@@ -18,6 +18,7 @@ import structlog
 import uvicorn
 
 from rmctl.api.agents import service
+from rmctl.api.agents.blob_downloads import BlobDownloads
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.operations.undo_watcher import UndoWatcher
@@ -53,6 +54,7 @@ from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.names import Ref
+from rmctl.resources.records.blobs import MIB
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources
@@ -172,7 +174,7 @@ class Server:
         self._catalogs.start()
         token = _listener_token(self._settings.directory) if http else ""
         credentials = self._authority.grpc_credentials() if self._authority else None
-        extra_handlers = [self._relay.handler()] if self._relay else []
+        extra_handlers = [BlobDownloads(self._store).handler(), *([self._relay.handler()] if self._relay else [])]
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
         if self._cluster:
             await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
@@ -325,6 +327,8 @@ class Server:
             preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),
             replay=lambda tx, event: replay(tx, event, self._manager.fleet),
             secrets=self._secrets,
+            max_blob_bytes=settings.blobs.max_mib * MIB,
+            total_blob_bytes=settings.blobs.total_mib * MIB,
             attach_dev_session=self._definitions.attach_dev_session,
             shape=self._definitions.shapes.find_shape,
             shapes=self._definitions.shapes.list_shared,

@@ -25,6 +25,7 @@ from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
+from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MAX_UNPACKED_BYTES, MIB
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 ENABLE_EXPERIMENT_HINT = "add experimental.nodeServices = true at the top of the settings file"
@@ -51,6 +52,15 @@ class Cadence(Frozen):
     """How long to wait for a node to respond to a command before treating its outcome as unknown."""
     spare_seconds: Annotated[Number, Field(gt=0, le=86400)] = 60
     """How often a spare pool is reconciled when nothing else triggers it."""
+
+
+class Blobs(Frozen):
+    """Limits for uploaded directories and large files, by gzipped size."""
+
+    max_mib: Annotated[Int, Field(alias="maxMiB", ge=1, le=MAX_UNPACKED_BYTES // MIB)] = DEFAULT_MAX_MIB
+    """The limit for one blob."""
+    total_mib: Annotated[Int, Field(alias="totalMiB", ge=1, le=1_048_576)] = DEFAULT_TOTAL_MIB
+    """The limit for all blobs of all projects."""
 
 
 class Placement(Frozen):
@@ -192,6 +202,7 @@ class ServerSettings(Frozen):
     log_level: Literal["debug", "info"] = "info"
     """`debug` also logs every successful reconcile and effect."""
     cadence: Cadence = Cadence()
+    blobs: Blobs = Blobs()
     placement: Placement = Placement()
     definitions: Definitions = Definitions()
     workflows: Workflows = Workflows()

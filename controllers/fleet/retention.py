@@ -1,4 +1,4 @@
-"""Periodic cleanup of finished moves, expired bundles and the effects of old cron runs."""
+"""Periodic cleanup of finished moves, expired bundles, unused blobs and the effects of old cron runs."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 from rmctl.store.maintenance import retention
+from rmctl.store.specs import blobs
 
 MOVE_RETENTION_SECONDS = 86_400.0
 MAX_FINISHED_MIGRATIONS_PER_JOB = 5
@@ -45,7 +46,7 @@ def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
     ]
 
 
-CHORES = (delete_expired, drop_cron_runs)
+CHORES = (delete_expired, drop_cron_runs, blobs.collect_garbage)
 
 
 def _migrations(tx: Tx, before: float) -> Iterator[Ref]:

@@ -59,6 +59,8 @@ class File:
     text: str = field(repr=False)
     fill: bool = False
     secret: bool = False
+    blob: str = ""
+    """The digest of an archive that the node downloads and unpacks instead of writing `text`."""
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,9 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
     files = []
     for path, document in request.get("spec", request).get("files", {}).items():
         file = JobFile.model_validate(document)
+        if file.blob is not None:
+            files.append(File(path, "", blob=file.blob))
+            continue
         value: str | Deferred | None
         if file.secret is not None and file.key is not None:
             value = secret(f"files.{path}", {"secret": file.secret, "key": file.key})

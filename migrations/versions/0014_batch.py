@@ -11,6 +11,7 @@ down_revision = "0013"
 
 def upgrade() -> None:
     _create_array_tables()
+    _create_blob_tables()
     _create_usage_tables()
 
 
@@ -82,4 +83,25 @@ def _create_usage_tables() -> None:
             ["uid"], ["resources.uid"], name=op.f("fk_job_consumption_uid_resources"), ondelete="CASCADE"
         ),
         sa.PrimaryKeyConstraint("uid", name=op.f("pk_job_consumption")),
+    )
+
+
+def _create_blob_tables() -> None:
+    op.create_table(
+        "blobs",
+        sa.Column("id", sa.Text(), nullable=False),
+        sa.Column("project", sa.Text(), nullable=False),
+        sa.Column("digest", sa.Text(), nullable=False),
+        sa.Column("bytes", sa.BigInteger(), nullable=False),
+        sa.Column("complete", sa.Integer(), nullable=False),
+        sa.Column("at", sa.Double(), nullable=False),
+        sa.PrimaryKeyConstraint("id", name=op.f("pk_blobs")),
+    )
+    op.create_index("ix_blobs_digest", "blobs", ["digest"])
+    op.create_table(
+        "blob_chunks",
+        sa.Column("blob", sa.Text(), nullable=False),
+        sa.Column("number", sa.Integer(), nullable=False),
+        sa.Column("data", sa.LargeBinary(), nullable=False),
+        sa.PrimaryKeyConstraint("blob", "number", name=op.f("pk_blob_chunks")),
     )

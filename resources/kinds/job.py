@@ -124,7 +124,7 @@ class JobSpec(Work, Spec):
     @property
     def needs_batch_agent(self) -> bool:
         """Whether the job uses a feature that only agents with the `batch` driver implement."""
-        return self.time_limit_seconds is not None
+        return any(file.blob for file in self.files.values()) or self.time_limit_seconds is not None
 
     @property
     def max_run_seconds(self) -> float | None:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.model import Bool, Count, Frozen, Text, describe_type
+from rmctl.resources.model import Bool, Count, Frozen, Text, describe_type, quoted
+from rmctl.resources.records.blobs import BLOB_DIGEST, ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
 
@@ -20,16 +21,18 @@ MAX_TEMPLATE_BYTES = 256 * KIB
 MAX_FILES = 64
 MAX_NAME_BYTES = 255
 MAX_PATH_BYTES = 1024
-EXPECTED = "expected a string, or an object with one of text, from, or secret and key"
+EXPECTED = "expected a string, or an object with one of text, from, blob, or secret and key"
 ReloadSignal = Literal["HUP", "USR1", "USR2"]
 
 
 class FileSource(Frozen):
-    """The content of a file: literal text, a local file, or the value of a secret."""
+    """The content of a file or directory: literal text, a local path, an uploaded archive, or a secret's value."""
 
     from_: Annotated[Text | None, Field(alias="from")] = None
-    """A text file in the manifest's directory or below it. `rmctl apply`, `diff` and `plan` read it and send its
-    content as `text`; the server does not accept this field."""
+    """A file or directory in the manifest's directory or below it. `rmctl apply`, `diff` and `plan` replace it with
+    `text` for a small text file, and otherwise with `blob`; the server does not accept this field."""
+    blob: Text | None = None
+    """The digest of an uploaded directory or file, such as `sha256:…`."""
     text: Text | None = None
     """The content of the file. Written verbatim unless `fill` or `each` is set."""
     fill: Bool = False
@@ -51,14 +54,17 @@ class FileSource(Frozen):
             raise InvalidField("from", "only `rmctl apply`, `diff` and `plan` read files; send text instead")
         if (self.secret is None) != (self.key is None):
             raise ValueError("secret and key must be set together")
-        if (self.text is None) == (self.secret is None):
+        if sum(source is not None for source in (self.text, self.secret, self.blob)) != 1:
             raise ValueError(EXPECTED)
+        if self.blob is not None and not BLOB_DIGEST.fullmatch(self.blob):
+            raise InvalidField("blob", f"expected sha256: and 64 lowercase hex digits, got {quoted(self.blob)}")
         if self.each is not None and self.text is None:
             raise InvalidField("each", "requires text, which is repeated for each job")
         if self.ready and self.each is None:
             raise InvalidField("ready", "requires each, which names the entry whose ready jobs are listed")
         if self.fill and self.text is None:
-            raise InvalidField("fill", "requires text; secret values are written verbatim")
+            verbatim = "secret values" if self.blob is None else "blobs"
+            raise InvalidField("fill", f"requires text; {verbatim} are written verbatim")
         if self.text is not None and "\0" in self.text:
             raise ValueError("must not contain a null character")
         return self
@@ -70,7 +76,7 @@ class FileSource(Frozen):
 
     @property
     def size(self) -> int:
-        """The content size in bytes, or 0 for a secret."""
+        """The content size in bytes, or 0 for a secret or a blob."""
         return len((self.text or "").encode())
 
 
@@ -78,7 +84,9 @@ class JobFile(Frozen):
     """A job's file. Text content is stored once, by digest; a secret is read when the file is written."""
 
     digest: Text | None = None
-    """The SHA-256 digest of the text, in hex. Unset for a secret."""
+    """The SHA-256 digest of the text, in hex. Unset for a secret or a blob."""
+    blob: Text | None = None
+    """The digest of the archive that is unpacked at this path."""
     bytes: Count = 0
     """The size of the text."""
     fill: Bool = False
@@ -98,9 +106,10 @@ class JobFile(Frozen):
     def content(self) -> tuple[object, ...]:
         """A key that is equal for files with identical content.
 
-        It is part of run fingerprints, so `ready` is omitted when it has its default value.
+        It is part of run fingerprints, so `ready` and `blob` are omitted when they have their default values.
         """
-        return (self.digest, self.fill, self.each, self.secret, self.key, *(["ready"] if self.ready else []))
+        optional = filter(None, ["ready" if self.ready else None, self.blob])
+        return (self.digest, self.fill, self.each, self.secret, self.key, *optional)
 
 
 def filled_texts(path: str, text: str, each: str | None) -> Iterator[tuple[str, str]]:
@@ -146,8 +155,8 @@ def path_problem(path: str) -> str | None:
 
 
 def _paths(value: dict[str, FileSource]) -> dict[str, FileSource]:
-    for path in value:
-        problem = path_problem(path)
+    for path, source in value.items():
+        problem = None if path == ROOT and source.blob is not None else path_problem(path)
         if problem is not None:
             raise ValueError(f'"{path}" {problem}')
     problem = nesting_problem(value)
@@ -156,14 +165,19 @@ def _paths(value: dict[str, FileSource]) -> dict[str, FileSource]:
     return value
 
 
-def nesting_problem(paths: Collection[str]) -> str | None:
-    """Return an error message if there are too many files or one path is a parent directory of another, or None."""
+def nesting_problem(paths: Mapping[str, FileSource | JobFile]) -> str | None:
+    """Return an error message if there are too many files or one path is a parent directory of another, or None.
+
+    A path may be inside a blob that is unpacked in the job directory, but not inside one that is mounted read-only.
+    """
     if len(paths) > MAX_FILES:
         return f"must have at most {MAX_FILES} files, got {len(paths)}"
     for path in sorted(paths):
-        directory = next((parent for parent in _parents(path) if parent in paths), None)
-        if directory is not None:
-            return f'"{directory}" cannot be both a file and a parent directory of "{path}"'
+        for directory in filter(paths.__contains__, _parents(path)):
+            if paths[directory].blob is None:
+                return f'"{directory}" cannot be both a file and a parent directory of "{path}"'
+            if directory.startswith("/"):
+                return f'"{path}" cannot be inside "{directory}", which is mounted read-only'
     return None
 
 
@@ -197,7 +211,7 @@ def size_problem(size: int, limit: int) -> str | None:
 def to_job_file(source: FileSource, template: str | None = None) -> JobFile:
     """Convert a manifest's file to the form stored on a job."""
     if source.text is None:
-        return JobFile(secret=source.secret, key=source.key, template=template)
+        return JobFile(blob=source.blob, secret=source.secret, key=source.key, template=template)
     fill = source.fill or source.each is not None
     digest = digest_of(source.text)
     return JobFile(digest=digest, bytes=source.size, fill=fill, each=source.each, ready=source.ready, template=template)

@@ -114,6 +114,24 @@ texts = Table(
     Column("text", Text, nullable=False),
     Column("at", Double, nullable=False),
 )
+blobs = Table(
+    "blobs",
+    metadata,
+    Column("id", Text, primary_key=True),
+    Column("project", Text, nullable=False),
+    Column("digest", Text, nullable=False),
+    Column("bytes", BigInteger, nullable=False),
+    Column("complete", Integer, nullable=False),
+    Column("at", Double, nullable=False),
+    Index("ix_blobs_digest", "digest"),
+)
+blob_chunks = Table(
+    "blob_chunks",
+    metadata,
+    Column("blob", Text, primary_key=True),
+    Column("number", Integer, primary_key=True),
+    Column("data", LargeBinary, nullable=False),
+)
 queue = Table(
     "queue",
     metadata,

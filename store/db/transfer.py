@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, Table, delete, insert, select, tuple_
 
-from rmctl.store.db.tables import commits, metadata, servers, streams
+from rmctl.store.db.tables import blob_chunks, commits, metadata, servers, streams
 
 COPY_BATCH_SIZE = 500
+CHUNK_BATCH_SIZE = 16
 SERVER_STATE_TABLES = (commits, servers, streams)
 
 
@@ -21,7 +22,7 @@ def replace_rows(source: Connection, target: Connection) -> None:
 
 def _copy(source: Connection, target: Connection, table: Table) -> None:
     key = tuple(table.primary_key)
-    page = first = select(table).order_by(*key).limit(COPY_BATCH_SIZE)
+    page = first = select(table).order_by(*key).limit(CHUNK_BATCH_SIZE if table is blob_chunks else COPY_BATCH_SIZE)
     unclaimed = {"server": None} if "server" in table.c else {}
     unclaimed |= {"token_hash": None, "expires_at": None} if "token_hash" in table.c else {}
     while rows := source.execute(page).mappings().all():

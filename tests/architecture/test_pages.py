@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from ruamel.yaml import YAML
 
 from rmctl.cli.manifests.file_inlining import inline_files
-from rmctl.cli.server.settings import Cadence, Definitions, Placement, ServerSettings, Workflows
+from rmctl.cli.server.settings import Blobs, Cadence, Definitions, Placement, ServerSettings, Workflows
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
 from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_path
@@ -89,6 +89,7 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
 @pytest.mark.parametrize(
     ("page", "model"),
     [
+        ("settings", Blobs),
         ("settings", Cadence),
         ("settings", Placement),
         ("settings", Definitions),

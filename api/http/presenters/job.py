@@ -20,6 +20,7 @@ from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.quantities import KIB, format_bytes, format_requirements
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
@@ -260,6 +261,8 @@ def _file_row(path: str, file: JobFile, project: str) -> tuple[str, ...]:
     if file.secret:
         return (path, "-", f"secret {file.secret}, key {file.key}")
     source = Link(Ref("template", file.template, project)) if file.template else "its bundle"
+    if file.blob:
+        return (path, "-", f"{source}, blob {short_digest(file.blob)}")
     size = format_bytes(file.bytes) if file.bytes >= KIB else f"{file.bytes} bytes"
     return (path, size, f"{source}, with substitutions" if file.fill else source)
 

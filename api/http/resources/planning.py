@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -75,6 +76,7 @@ class PlanRoutes(RouteGroup):
         allocating its capacity before the next is placed.
         """
         options, submissions, _ = await batch.read_request(request, planned=True)
+        options = replace(options, dry_run=True)
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
 
         def changed_pools(tx: Tx) -> list[Pool]:

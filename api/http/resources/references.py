@@ -24,6 +24,7 @@ from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
+from rmctl.store.specs import blobs
 
 EXPERIMENTS = "experiments"
 """The `meta` table key that lists the enabled experiments. The server writes it at startup."""
@@ -60,6 +61,9 @@ class References:
 
     def secret(self, project: str, name: str, key: str) -> bool:
         return secrets.contains(self._tx, project, name, key)
+
+    def blob(self, project: str, digest: str) -> bool:
+        return blobs.find(self._tx, project, digest) is not None
 
     def criteria(self) -> Collection[str]:
         return self._criteria

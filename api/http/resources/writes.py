@@ -22,6 +22,7 @@ from rmctl.api.http.problems import (
 )
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import deletions, field_ownership, migrations, rules
+from rmctl.api.http.resources.blob_references import missing_blobs
 from rmctl.api.http.resources.references import (
     UNINTERRUPTED,
     Interrupted,
@@ -367,6 +368,8 @@ def _check_spec(
     if options.caller is not None:
         projects.check_spec(options.caller, parsed)
     errors += new_value_errors(parsed, before)
+    if not options.dry_run:  # clients upload nothing for a dry run
+        errors += missing_blobs(ref, parsed, lookups)
     try:
         status = _propose_status(ref, spec)
         warnings += admission.check(ref, parsed, lookups)

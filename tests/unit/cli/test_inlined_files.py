@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.errors import BadManifest
+from rmctl.cli.manifests.archives import Archive
 from rmctl.cli.manifests.documents import load
 from rmctl.resources.canonical_json import Document
 
+ONLY_TEXT = "fill and each require a small text file"
 BUNDLE = """\
 kind: bundle
 metadata: {name: site}
@@ -42,6 +44,15 @@ def test_from_is_replaced_with_the_file_contents(tmp_path: Path, source: str, ex
     assert load_files(tmp_path, source) == {"conf/site.conf": expected}
 
 
+@pytest.mark.parametrize("name", ["src", "src/binary", "src/latin", "src/large"])
+def test_anything_but_a_small_text_file_becomes_a_blob(tmp_path: Path, name: str) -> None:
+    (tmp_path / "src").mkdir()
+    for file, content in {"binary": b"a\0b", "latin": b"a\xe9", "large": b"a" * (64 * 1024 + 1)}.items():
+        (tmp_path / "src" / file).write_bytes(content)
+    blob = Archive(tmp_path / name, name).digest
+    assert load_files(tmp_path, f"{{from: {name}}}") == {"conf/site.conf": {"blob": blob}}
+
+
 def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("1", encoding="utf-8")
     template = '{"kind": "template", "metadata": {"name": "t"}, "spec": {"files": {"a": {"from": "a"}}}}'
@@ -54,14 +65,14 @@ def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
     ("source", "line"),
     [
         ("{from: none}", '.from: "none": no such file'),
-        ("{from: .}", '.from: ".": cannot be read: is a directory'),
+        ("{from: ., fill: true}", f'.from: "." is a directory; {ONLY_TEXT}'),
         ("{from: 5}", ".from: expected a file path"),
         ("{from: ../x}", '.from: "../x" is outside the manifest directory'),
         ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside the manifest directory'),
         ("{from: link}", '.from: "link" is outside the manifest directory'),
-        ("{from: binary}", '.from: "binary" is not a text file: it contains a NUL byte'),
-        ("{from: latin}", '.from: "latin" is not a text file: invalid UTF-8 at byte 1'),
-        ("{from: large}", '.from: "large" is 257 KiB; the limit is 64 KiB in a bundle (256 KiB in a template)'),
+        ("{from: binary, fill: true}", f'.from: "binary" contains a NUL byte; {ONLY_TEXT}'),
+        ("{from: latin, each: web}", f'.from: "latin" has invalid UTF-8 at byte 1; {ONLY_TEXT}'),
+        ("{from: large, fill: true}", f'.from: "large" is 257 KiB, and the limit for text is 64 KiB; {ONLY_TEXT}'),
         ("{from: latin, text: a}", ": has both text and from; remove one of them"),
     ],
 )

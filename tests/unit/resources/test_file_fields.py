@@ -14,7 +14,8 @@ from rmctl.resources.substitution import with_values
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_bundle, a_job_entry
 
-SOURCE = "expected a string, or an object with one of text, from, or secret and key"
+BLOB = {"blob": "sha256:" + "a" * 64}
+SOURCE = "expected a string, or an object with one of text, from, blob, or secret and key"
 
 
 def validation_error(files: Any, **fields: Any) -> str:
@@ -54,6 +55,9 @@ def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -
         (None, "", f"{SOURCE}; got null"),
         ({}, "", SOURCE),
         ({"text": "a", "secret": "s", "key": "k"}, "", SOURCE),
+        ({"text": "a", "blob": BLOB["blob"]}, "", SOURCE),
+        ({"blob": "sha256:AB"}, ".blob", 'expected sha256: and 64 lowercase hex digits, got "sha256:AB"'),
+        ({**BLOB, "fill": True}, ".fill", "requires text; blobs are written verbatim"),
         ({"secret": "s"}, "", "secret and key must be set together"),
         (
             {"secret": "s", "key": "k", "fill": True},
@@ -78,6 +82,14 @@ def test_a_path_cannot_be_both_a_file_and_a_directory() -> None:
     assert (
         validation_error({"a/b": "", "a": ""})
         == 'spec.jobs[0].files: "a" cannot be both a file and a parent directory of "a/b"'
+    )
+
+
+def test_a_path_can_be_inside_a_blob_unless_the_blob_is_mounted() -> None:
+    parse(BundleSpec, a_bundle(a_job_entry(files={".": BLOB, "lib": BLOB, "lib/a": ""})))
+    assert (
+        validation_error({"/app": BLOB, "/app/conf": ""})
+        == 'spec.jobs[0].files: "/app/conf" cannot be inside "/app", which is mounted read-only'
     )
 
 

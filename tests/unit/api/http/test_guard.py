@@ -26,7 +26,7 @@ from tests.support.stores import bypass_writer
 SECRET = "vault"
 """A canary that appears in the names and messages of project `bank`, but never in a request."""
 TOKENS = {"limited": Caller("ana", "admin", frozenset({"shop", "blog"})), "full": Caller("ben")}
-PATH_PARAMETERS = {"id": "x", "key": "k", "event": "1", "run": "r", "action": "restart"}
+PATH_PARAMETERS = {"id": "x", "key": "k", "event": "1", "run": "r", "action": "restart", "hash": "0" * 64}
 KINDS = (("bundle", "bundles", "web"), ("job", "jobs", "web.primary.web"), ("node", "nodes", "n1"))
 WRITES = ("POST", "PUT", "PATCH", "DELETE")
 
@@ -94,12 +94,13 @@ def test_a_dry_run_never_writes_and_is_rejected_where_unsupported(served):
         if method not in WRITES:
             continue
         responses = [served.client.request(method, path, params={"dryRun": "All"}, json=body)]
-        if template not in roles.PUBLIC_PATHS and not roles.permission_for(template, method).dry_run:
+        permission = roles.permission_for(template, method)
+        if template not in roles.PUBLIC_PATHS and not (permission.dry_run or permission.streams):
             responses.append(served.client.request(method, path, json={**body, "dryRun": ["All"]}))
         rejected = {
             response.status_code == 400 and "does not support dry runs" in response.text for response in responses
         }
-        if rejected != {not roles.permission_for(template, method).dry_run}:
+        if rejected != {not permission.dry_run}:
             violations.append((method, path))
     assert (violations, served.store.writer.commits, served.stopped.is_set()) == ([], commits, False)
 
