@@ -107,17 +107,18 @@ class StartRequest:
         return directory_name(self.project, self.job)
 
     def to_document(self) -> Document:
-        document = asdict(self)
+        """Return the fields. Unused optional ones are omitted, because older agents cannot adopt unknown fields."""
         unused = {
             "takes_over": False,
             "log_mib": DEFAULT_LOG_MIB,
-            "container": asdict(Container()),
+            "container": Container(),
             "time_limit_seconds": 0,
         }
-        for name, default in unused.items():
-            if document[name] == default:
-                del document[name]  # version 0.1 agents cannot adopt a request with unknown fields
-        return document
+        return {
+            name: asdict(value) if isinstance(value, Probe | Container) else value
+            for name, value in vars(self).items()
+            if name not in unused or value != unused[name]
+        }
 
 
 def directory_name(project: str, job: str) -> str:

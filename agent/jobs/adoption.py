@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 
 import structlog
 
@@ -57,7 +57,7 @@ def initial_facts(request: StartRequest, node: str) -> Instance:
 
 
 def exited(facts: Instance, exit_record: ExitFile) -> Instance:
-    return replace(facts, state="exited", **asdict(exit_record))
+    return replace(facts, state="exited", **vars(exit_record))
 
 
 def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | None:

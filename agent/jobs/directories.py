@@ -71,35 +71,39 @@ class InstanceDirectory:
         """The file that is written if a container's exit code does not explain why it exited."""
         return self.path / "reason.json"
 
+    def _file(self, name: str) -> str:
+        """Return a file's path, at a tenth of the cost of a Path."""
+        return f"{self.path}/{name}"
+
     def create(self, request: Document) -> None:
         """Store the start request. The shim syncs the directory before it starts the job."""
         self.path.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
-        replace_json(self.path / "instance.json", request, sync="content")
+        replace_json(self._file("instance.json"), request, sync="content")
 
     def read_request(self) -> Document | None:
-        return read_json(self.path / "instance.json")
+        return read_json(self._file("instance.json"))
 
     def shim(self) -> ShimFile | None:
-        record = read_json(self.path / "shim.json")
+        record = read_json(self._file("shim.json"))
         return None if record is None else ShimFile(**record)
 
     def job(self) -> JobProcessRecord | None:
-        record = read_json(self.path / "job.json")
+        record = read_json(self._file("job.json"))
         return None if record is None else JobProcessRecord(**record)
 
     def exit(self) -> ExitFile | None:
-        record = read_json(self.path / "exit.json")
+        record = read_json(self._file("exit.json"))
         if record is None:
             return None
         return ExitFile(**record, cause=self._cause_in("cause.json") if record["reason"] else "exited")
 
     def set_exit(self, exit_record: ExitFile) -> None:
         record = asdict(exit_record)
-        replace_json(self.path / "cause.json", {"cause": record.pop("cause"), "reason": exit_record.reason})
-        replace_json(self.path / "exit.json", record)
+        replace_json(self._file("cause.json"), {"cause": record.pop("cause"), "reason": exit_record.reason})
+        replace_json(self._file("exit.json"), record)
 
     def request_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
-        replace_json(self.path / "stop.json", {"cause": cause, "reason": reason, "grace": grace}, sync="none")
+        replace_json(self._file("stop.json"), {"cause": cause, "reason": reason, "grace": grace}, sync="none")
 
     def recorded_cause(self) -> ExitCause | None:
         """Return why the instance was stopping. Used if the shim died before recording the exit."""
@@ -107,18 +111,18 @@ class InstanceDirectory:
         return None if cause == "exited" else cause
 
     def _cause_in(self, name: str) -> ExitCause | None:
-        return CAUSES.get((read_json(self.path / name) or {}).get("cause", ""))
+        return CAUSES.get((read_json(self._file(name)) or {}).get("cause", ""))
 
     @property
     def stop_requested(self) -> bool:
         return (self.path / "stop.json").exists()
 
     def ready_at(self) -> float | None:
-        record = read_json(self.path / "ready.json")
+        record = read_json(self._file("ready.json"))
         return None if record is None else float(record["at"])
 
     def set_ready(self, at: float) -> None:
-        replace_json(self.path / "ready.json", {"at": at}, sync="none")
+        replace_json(self._file("ready.json"), {"at": at}, sync="none")
 
     def set_self_contained(self) -> None:
         """Declare that all of the job's processes descend from its shim."""
@@ -130,10 +134,10 @@ class InstanceDirectory:
 
     def handover(self) -> Document | None:
         """Return the instance's handover progress, or None if it has never taken part in a handover."""
-        return read_json(self.path / "handover.json")
+        return read_json(self._file("handover.json"))
 
     def set_handover(self, progress: Document) -> None:
-        replace_json(self.path / "handover.json", progress)
+        replace_json(self._file("handover.json"), progress)
 
     @property
     def exit_acknowledged(self) -> bool:
@@ -154,11 +158,14 @@ class InstanceDirectory:
     def _touch(self, name: str) -> None:
         """Create a marker file if possible. A missing marker only causes work to be repeated."""
         with suppress(OSError):
-            touch(self.path / name)
+            try:
+                os.link(self._file("lock"), self._file(name))  # much cheaper than allocating an inode
+            except OSError:
+                touch(self._file(name))
 
     def lock(self) -> int | None:
         """Lock the directory and return the lock's descriptor, or None if a shim or a pending start holds the lock."""
-        handle = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
+        handle = os.open(self._file("lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -248,7 +255,9 @@ def remove_tree(path: Path) -> None:
 def _find_mount(path: Path) -> Path | None:
     prefix = os.fsencode(path.resolve()) + b"/"
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        mount = MOUNT_ESCAPE.sub(lambda digits: bytes([int(digits[1], 8)]), line.split(b" ")[4])
+        mount = line.split(b" ", 5)[4]
+        if b"\\" in mount:
+            mount = MOUNT_ESCAPE.sub(lambda digits: bytes([int(digits[1], 8)]), mount)
         if (mount + b"/").startswith(prefix):
             return Path(os.fsdecode(mount))
     return None

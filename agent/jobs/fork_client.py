@@ -9,13 +9,15 @@ import subprocess
 import sys
 import threading
 import weakref
-from contextlib import suppress
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import structlog
 
 from rmctl.agent.shim.files import memory_file
-from rmctl.agent.shim.fork_server import FORKED
+from rmctl.agent.shim.fork_server import PING
 
 ROOT = str(Path(__file__).absolute().parents[3])
 ISOLATED_PYTHON = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
@@ -52,16 +54,21 @@ class ForkClient:
                 self._server = ServerProcess(self._timeout_seconds)
             return self._server
 
-    def fork(self) -> socket.socket:
-        """Return the channel to a new shim, which is waiting for its start request. Raises OSError.
+    @contextmanager
+    def fork(self) -> Iterator[socket.socket]:
+        """Yield the channel to a new shim, which is waiting for its start request. Raises OSError."""
+        server, channel = self._take_shim()
+        with channel:
+            yield channel
+        server.ensure_spare()  # only now, so that the fork does not delay this job's start
 
-        A fork server that has exited or does not respond is replaced, once per call.
-        """
+    def _take_shim(self) -> tuple[ServerProcess, socket.socket]:
+        """Replace a fork server that has exited or does not respond, and try once more."""
         problem = ""
         for _ in range(2):
             server = self.ensure_server()
             try:
-                return server.fork()
+                return server, server.take_shim()
             except ServerFailed as failure:
                 problem = str(failure)
                 self._discard(server, problem)
@@ -99,32 +106,45 @@ class ServerProcess:
                 start_new_session=True,
             )
         weakref.finalize(self, _kill, self.process)
+        self._spare_lock = threading.Lock()
+        self._spares: deque[socket.socket] = deque()
+        weakref.finalize(self, _close_all, self._spares)
 
-    def fork(self) -> socket.socket:
-        """Return the channel to a new shim. Raises ServerFailed, or OSError if the machine is out of resources."""
-        channel, theirs = _socket_pair(self._timeout_seconds)
-        try:
-            self._request_fork(channel, theirs)
-        except BaseException:
-            channel.close()
-            raise
-        channel.settimeout(None)
-        return channel
+    def ensure_spare(self) -> None:
+        """Have a shim forked ahead of the next start. That start handles any failure."""
+        with self._spare_lock, suppress(OSError):
+            if not self._spares:
+                self._spares.append(self._request_fork())
 
-    def _request_fork(self, channel: socket.socket, theirs: socket.socket) -> None:
-        reply = b""
+    def take_shim(self) -> socket.socket:
+        """Return the channel to an idle shim. Raises ServerFailed, or OSError if the agent is out of resources."""
         try:
-            with suppress(ConnectionError):
-                with theirs:
-                    socket.send_fds(self._socket, [b"f"], [theirs.fileno()])
-                reply = channel.recv(1)
+            return self._ping(self._take_spare() or self._request_fork())
         except TimeoutError:
             raise ServerFailed(f"did not respond within {self._timeout_seconds:g} s") from None
-        if not reply:
+        except ConnectionError:
             error = last_line(os.pread(self._errors, MAX_ERROR_BYTES, 0))
-            raise ServerFailed(f"failed: {error}" if error else "exited")
-        if reply != FORKED:
-            raise OSError(reply[0], f"cannot start a shim: {os.strerror(reply[0])}")
+            raise ServerFailed(f"failed: {error}" if error else "or its idle shim exited") from None
+
+    def _take_spare(self) -> socket.socket | None:
+        with suppress(IndexError):
+            return self._spares.popleft()
+        return None
+
+    def _request_fork(self) -> socket.socket:
+        channel, theirs = _socket_pair(self._timeout_seconds)
+        with theirs, _closed_on_error(channel):
+            socket.send_fds(self._socket, [b"f"], [theirs.fileno()])
+        return channel
+
+    @staticmethod
+    def _ping(channel: socket.socket) -> socket.socket:
+        with _closed_on_error(channel):
+            channel.send(PING)
+            if channel.recv(len(PING)) != PING:
+                raise ConnectionResetError
+        channel.settimeout(None)
+        return channel
 
 
 def last_line(errors: bytes) -> str:
@@ -136,6 +156,20 @@ def _socket_pair(timeout_seconds: float) -> tuple[socket.socket, socket.socket]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(timeout_seconds)
     return ours, theirs
+
+
+@contextmanager
+def _closed_on_error(channel: socket.socket) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        channel.close()
+        raise
+
+
+def _close_all(channels: Iterable[socket.socket]) -> None:
+    for channel in channels:
+        channel.close()
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

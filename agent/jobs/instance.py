@@ -98,7 +98,7 @@ class JobInstance:
         )
         self._shim_pidfd: int | None = None
         self._tasks: TaskGroup | None = None
-        self._report_lock = anyio.Lock()
+        self._report_lock = anyio.Lock(fast_acquire=True)
         self._ready = anyio.Event()
         self.ended = anyio.Event()
         self.listed = False
@@ -164,7 +164,8 @@ class JobInstance:
             self._tasks = None  # from here on `stop` must not start `_kill_after`
         self.handover.close()
         await self._remove_container()
-        exit_record = self.directory.exit() or await to_thread.run_sync(determine_exit, self.directory)
+        written = self.directory.exit()
+        exit_record = written or await to_thread.run_sync(determine_exit, self.directory)
         if self._shim_pidfd is not None:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
@@ -172,7 +173,8 @@ class JobInstance:
             self.facts = exited(self.facts, exit_record)
             self.ended.set()
             await self._report(self.facts)
-        await self.store_exit(exit_record)
+        if written is None:
+            await self.store_exit(exit_record)
 
     async def _remove_container(self) -> None:
         """Wait for the engine to remove the container, which may still be running if the shim was killed.

@@ -63,8 +63,9 @@ class InstanceFiles:
         await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.directory))
         await instance.signal(signal)
 
-    async def remove_secrets(self, instance: str) -> None:
-        await to_thread.run_sync(self._memory.remove, instance)
+    def remove_secrets(self, instance: str) -> None:
+        """Does not block, because the secrets are in memory."""
+        self._memory.remove(instance)
 
     async def sweep_secrets(self, alive: Collection[str]) -> None:
         """Remove the secrets of instances that exited while the agent was not running."""

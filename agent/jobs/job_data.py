@@ -163,7 +163,7 @@ class JobData:
                 await self._images.call(partial(purge, directory=path))
 
     def _lock(self, name: str) -> anyio.Lock:
-        return self._locks.setdefault(name, anyio.Lock())
+        return self._locks.setdefault(name, anyio.Lock(fast_acquire=True))
 
 
 def _remove_volumes(engine: Engine, name: str) -> None:

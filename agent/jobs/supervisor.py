@@ -101,6 +101,7 @@ class Supervisor:
         self.job_data = JobData(data, images)
         self._shares = shares
         """The host directories that containers may mount."""
+        self._agent_env = dict(os.environ)
         self.shims = ForkClient()
         self._table = InstanceTable()
         self._prepared: dict[str, Prepared] = {}
@@ -271,7 +272,7 @@ class Supervisor:
         instance.handover.close()
         instance.ended.set()
         await self._remove(instance)
-        await self._files.remove_secrets(instance.request.instance)
+        self._files.remove_secrets(instance.request.instance)
         if instance.listed or instance.facts.state == "prepared":
             await instance.change(state="exited", cause=cause, reason=reason)
 
@@ -526,7 +527,7 @@ class Supervisor:
     ) -> dict[str, str]:
         socket = str(self._socket(request))
         return environment.build(
-            request, secrets, os.environ, address=self._address, socket=socket, node_gpus=node_gpus
+            request, secrets, self._agent_env, address=self._address, socket=socket, node_gpus=node_gpus
         )
 
     def _new_instance(
@@ -567,7 +568,7 @@ class Supervisor:
 
     def _directory_lock(self, name: str) -> Lock:
         """Return the lock that guards the creation and removal of a job directory."""
-        return self._directory_locks.setdefault(name, Lock())
+        return self._directory_locks.setdefault(name, Lock(fast_acquire=True))
 
     def _watch(self, instance: JobInstance, failures: tuple[float, ...] = ()) -> None:
         """Start an instance's monitoring task. `failures` holds the times at which previous tasks failed."""
@@ -589,7 +590,7 @@ class Supervisor:
     async def _run(self, instance: JobInstance) -> None:
         """Monitor an instance until it exits, then remove its secrets."""
         await instance.run()
-        await self._files.remove_secrets(instance.request.instance)
+        self._files.remove_secrets(instance.request.instance)
 
     async def _prune_exited(self, request: StartRequest) -> None:
         """Remove a restarted job's exited instances, except for the latest and those with an unacknowledged exit."""

@@ -78,8 +78,7 @@ class CommandExecutor:
             self._idle = anyio.Event()
         self._in_flight += 1
         try:
-            lock = self._locks.setdefault(_subject(command), anyio.Lock())
-            async with lock:
+            async with self._lock(command):
                 outcome = await self._execute_once(command, is_connected)
         finally:
             self._in_flight -= 1
@@ -89,12 +88,15 @@ class CommandExecutor:
 
     async def recover(self, command: wire.Command, problem: str) -> wire.Result:
         """Recover from a failure in `execute`: re-adopt the instance, and have the server resend the command."""
-        async with self._locks.setdefault(_subject(command), anyio.Lock()):
+        async with self._lock(command):
             await self._supervisor.readopt(_subject(command), problem)
         unrepeatable = command.WhichOneof("action") in ("exec", "read_output")
         return _result(
             command.effect_id, Rejected(AGENT_FAULT, problem) if unrepeatable else Deferred(problem, RETRY_SECONDS)
         )
+
+    def _lock(self, command: wire.Command) -> anyio.Lock:
+        return self._locks.setdefault(_subject(command), anyio.Lock(fast_acquire=True))
 
     async def _execute_once(self, command: wire.Command, is_connected: Callable[[], bool]) -> Outcome:
         entry = self._journal.find(command.effect_id)

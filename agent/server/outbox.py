@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import asdict
 
 import anyio
 import structlog
@@ -36,7 +35,7 @@ class Outbox:
 
     async def report(self, facts: Instance) -> None:
         """Journal and send a report. If the disk is full, send it anyway, since the next Hello repeats its content."""
-        body = {"effect": self._journal.start_of(facts.id), "instance": asdict(facts)}
+        body = {"effect": self._journal.start_of(facts.id), "instance": dict(vars(facts))}
         try:
             await self._journal.add_report(body)
         except OSError as error:

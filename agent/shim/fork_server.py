@@ -3,7 +3,7 @@
 Standard input is a socket to the agent, and the server exits when it closes. Each message carries one end of a new
 socket pair, the channel, and nothing else. The rest of a start happens on the channel, without the server:
 
-    shim to agent   one byte: 0, or the errno (sent by the server) if the fork failed
+    agent to shim   PING, which the shim echoes; it may have been forked long before
     agent to shim   the instance directory, with descriptors for the request, standard error, the lock and the cwd
     shim to agent   the response; the channel is the shim's standard output
 
@@ -25,7 +25,7 @@ from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.processes import SHIM_TITLE, boot_id, read_stat_fields
 
 SERVER_TITLE = b"rmctl.agent.shim.fork_server"
-FORKED = b"\0"
+PING = b"p"
 REQUEST_FD, RESPONSE_FD, ERRORS_FD, LOCK_FD, CWD_FD = range(5)
 """A shim's descriptors. It has no others when `main` is called."""
 CHANNEL = struct.Struct("i")
@@ -49,7 +49,7 @@ class ProcessTitle:
 
 
 def serve(main: Callable[[str], int]) -> None:
-    """Fork shims that run `main` until the agent exits.
+    """Fork shims that run `main` until the agent exits. If a fork fails, the agent reports it from the traceback.
 
     Every page that this loop writes to is duplicated for each shim, so it does as little as possible.
     """
@@ -62,11 +62,8 @@ def serve(main: Callable[[str], int]) -> None:
     gc.freeze()  # a collection in a shim would write to every inherited object
     while rights := agent.recvmsg(1, _socket.CMSG_SPACE(CHANNEL.size))[1]:
         (channel,) = CHANNEL.unpack(rights[0][2])
-        try:
-            if os.fork() == 0:
-                _run_shim(channel, title, main)
-        except OSError as error:
-            _report_failure(channel, error)
+        if os.fork() == 0:
+            _run_shim(channel, title, main)
         os.close(channel)
 
 
@@ -82,13 +79,6 @@ def _reserve_shim_descriptors() -> None:
     """Occupy the shim's descriptor numbers, so that no received descriptor is overwritten before it is moved."""
     for number in (LOCK_FD, CWD_FD):
         os.dup2(RESPONSE_FD, number)
-
-
-def _report_failure(channel: int, error: OSError) -> None:
-    try:
-        os.write(channel, bytes([error.errno or 1]))
-    except OSError:
-        return  # the agent has stopped waiting
 
 
 def _run_shim(channel: int, title: ProcessTitle, main: Callable[[str], int]) -> None:
@@ -111,7 +101,7 @@ def _receive_start(channel: int) -> bytes:
     os.dup2(channel, REQUEST_FD)  # closes the server's socket, so that the agent notices if the server dies
     agent = _socket.socket(fileno=channel)
     try:
-        agent.send(FORKED)
+        agent.send(agent.recv(len(PING)))
         directory, rights, _, _ = agent.recvmsg(MAX_PATH_BYTES, _socket.CMSG_SPACE(SHIM_FDS.size))
     except ConnectionError:
         return b""
