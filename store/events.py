@@ -21,6 +21,7 @@ from rmctl.store import changes
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.json_text import json_text
 from rmctl.store.db.numbering import Numbering
+from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import events as table
 from rmctl.store.db.transaction import Tx
@@ -149,12 +150,17 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
         "last_at": tx.now,
         "revision": revision,
     }
-    if event.message.isprintable():
-        TITLES.put(tx, _insert, values, Title(number, event.type, event.message), _tags(event))
-    else:  # the database may alter unprintable characters
-        tx.defer(_insert, values, _tags(event))
+    defer_row(tx, _insert, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))
     return number
+
+
+def defer_row(tx: Tx, statement: Statement, values: dict[str, Any], about: Scope | None) -> None:
+    """Like `Tx.defer`, but keep a resource's titles cached if the row is a new event."""
+    if statement is _insert and values["message"].isprintable():  # the database may alter unprintable characters
+        TITLES.put(tx, statement, values, Title(values["id"], values["type"], values["message"]), about)
+    else:
+        tx.defer(statement, values, about)
 
 
 def _increment(tx: Tx, summary: Row[Any], ref: Ref, uid: str, event: Event) -> None:

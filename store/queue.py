@@ -228,6 +228,11 @@ def claim(
 
 def _list_ready(tx: Tx, lane: int, limit: int, skip: Skip | None) -> list[Row[Any]]:
     """List ready keys. Keys with a head start only need a separate query if the first batch is full."""
+    if lane == BULK and tx.is_pipelining and next_due(tx, BULK) is None:  # usually prefetched
+        return []
+    if lane == MAIN:
+        tx.prefetch(_next_due, {"lane": BULK})
+        tx.prefetch(_next_due, {"lane": MAIN})
     values = {"now": tx.now, "limit": limit, "lane": lane}
     rows: list[Row[Any]] = tx.execute(_excluding(_ready, skip), values).all()
     if lane == MAIN and len(rows) == limit:
@@ -348,6 +353,8 @@ def remove(tx: Tx, ref: Ref) -> None:
 
 def next_due(tx: Tx, lane: int = MAIN, skip: Skip | None = None) -> float | None:
     """Return when the lane's next unclaimed key is ready, in Unix seconds. Ignores upcoming lease expiries."""
+    if lane == BULK:  # the reconcile loop asks for both
+        tx.prefetch(_next_due, {"lane": MAIN})
     at: float | None = tx.execute(_excluding(_next_due, skip), {"lane": lane}).scalar_one_or_none()
     return at
 

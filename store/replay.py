@@ -176,7 +176,7 @@ def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
             row = {**values, column: values[column] + shift}
             if "id" in values:
                 row["id"] += id_shift
-        tx.defer(statement, row, about)
+        events.defer_row(tx, statement, row, about)
     tx.notifications += [RevisionAdded(revision + shift) for revision in revisions]
     tx.notifications += recording.events
     if recording.written is None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from rmctl.store.cluster import commits, notification_codec
 from rmctl.store.cluster.commits import Position
@@ -28,6 +28,7 @@ from rmctl.store.db.writer import Batch, Listener, Request, Writer
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, OutOfStep, TransactionLost
 
+T = TypeVar("T")
 BEHIND_SECONDS = 2.0
 """The idle time after which a server catches up before taking the lock, because catching up may be slow."""
 RECONNECT_SECONDS = 0.25
@@ -35,6 +36,15 @@ RECONNECT_SECONDS = 0.25
 
 class SharedConnection(PinnedConnection):
     """One server's connection to a shared database. The default methods assume that COMMIT is durable."""
+
+    def begin_with(self, read: Callable[[], T], *, writing: bool) -> T:
+        """Begin a transaction, and return the result of `read`, which must only run queries."""
+        self.begin(writing=writing)
+        return read()
+
+    def commit_and_flush(self) -> None:
+        self.commit()
+        self.flush()
 
     def has_written(self) -> bool:
         """Return False only if the open transaction has made no changes."""
@@ -99,8 +109,7 @@ class SharedWriter(Writer):
         """Resume writes if the database grants the lock and confirms a commit. Raises Failed."""
         try:
             with self._exclusively():
-                self._connection.begin(writing=True)
-                self._read_foreign()
+                self._begin_caught_up(writing=True)
                 self._connection.rollback()
                 self._connection.flush()
                 self._publish_foreign()
@@ -118,8 +127,7 @@ class SharedWriter(Writer):
         Raises Failed.
         """
         with self._exclusively():
-            self._connection.begin(writing=False)
-            self._read_foreign()
+            self._begin_caught_up(writing=False)
             yield Tx(self._connection, self._environment.now(), writable=False)
             self._roll_back()
 
@@ -148,15 +156,16 @@ class SharedWriter(Writer):
         if error := self._health.write_error():
             raise TransactionLost from error
         if self._followed or self._environment.monotonic() - self._begun_at > BEHIND_SECONDS:
-            self._connection.begin(writing=False)
-            self._read_foreign()
+            self._begin_caught_up(writing=False)
             self._roll_back()
-        self._connection.begin(writing=True)
-        self._read_foreign()
+        self._begin_caught_up(writing=True)
 
-    def _read_foreign(self) -> None:
+    def _begin_caught_up(self, *, writing: bool) -> None:
+        """Begin a transaction, and pass other servers' new commits to the followers."""
         try:
-            newest, texts = commits.since(self._transaction(), self._read)
+            newest, texts = self._connection.begin_with(
+                lambda: commits.since(self._transaction(), self._read), writing=writing
+            )
         except OutOfStep as error:
             raise TransactionLost from error
         notifications = [notification for text in texts for notification in notification_codec.decode(text)]
@@ -182,8 +191,7 @@ class SharedWriter(Writer):
         if text:
             self._connection.announce()
         try:
-            self._connection.commit()
-            self._connection.flush()
+            self._connection.commit_and_flush()
         except self._connection.errors:
             if not self._was_stored(position):
                 self._forget_foreign()

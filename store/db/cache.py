@@ -1,20 +1,26 @@
-"""The writer's cache of resources and row lists, accessed through `CachedResources` and `CachedTable`."""
+"""The writer's cache, accessed through `CachedResources`, `CachedTable` and `Tx.execute`."""
 
 from __future__ import annotations
 
 import sys
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any
 
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
+from rmctl.store.db.query_results import FetchedRows, QueryResults
 from rmctl.store.db.scopes import Scope
+from rmctl.store.db.statements import Statement
 
 AnyResource = Resource[Any, Any]
 Mark = tuple[int, int]
 MAX_ENTRIES = 4096
 """The maximum number of cached resources, and separately of cached lists per table."""
+MAX_RESULTS = 16384
+MAX_RESULT_ROWS = 16
+MAX_RESULT_TEXT = 2048
+"""The maximum total length of the strings in a cached query result."""
 KEY_COLUMNS: dict[str, str] = {}
 """The cache key column of each table. Declaring a `CachedTable` adds an entry."""
 
@@ -32,6 +38,10 @@ class Cache:
         self._missing: set[Ref] = set()
         self._kinds: set[str] | None = None
         self._lists: defaultdict[str, OrderedDict[Hashable, Any]] = defaultdict(OrderedDict)
+        self.results = QueryResults()
+        self.numbers: dict[str, int] = {}
+        """The last row number of each numbered table."""
+        self._has_writes = False
         self.written: list[Ref] = []
         """One entry per resource write in the open transaction."""
         self._listed: list[tuple[str, Hashable]] = []
@@ -98,8 +108,26 @@ class Cache:
     def evict_list(self, name: str, key: Hashable) -> None:
         self._lists[name].pop(key, None)
 
+    def put_result(self, query: Statement, parameters: Mapping[str, Any], rows: FetchedRows) -> None:
+        """Cache a query's result if it is small."""
+        if len(rows) <= MAX_RESULT_ROWS and _text_length(rows) <= MAX_RESULT_TEXT:
+            if self.results.added >= MAX_RESULTS:
+                self.results.clear()
+            self.results.put(query, parameters, rows)
+
+    def put_number(self, table: str, last: int | None) -> None:
+        """Record that row numbers were taken. None evicts the table's last number."""
+        self._has_writes = True
+        if last is None:
+            self.numbers.pop(table, None)
+        else:
+            self.numbers[table] = last
+
     def invalidate(self, table: str, scope: Scope) -> None:
-        """Evict every list that a write with this scope may have changed."""
+        """Evict every list and query result that a write with this scope may have changed."""
+        self._has_writes = True
+        if self.results.added:
+            self.results.invalidate(table, scope)
         if column := KEY_COLUMNS.get(table):
             if column in scope:
                 self._lists[table].pop(scope[column], None)
@@ -123,13 +151,16 @@ class Cache:
             self.evict_list(name, key)
         del self.written[written:], self._listed[listed:]
         self._missing.clear()
+        if self._has_writes:
+            self.results.clear()
+            self.numbers.clear()
         if self._was_cleared:  # anything that was read since then may reflect a write that is now undone
             self.clear()
 
     def committed(self) -> None:
         self.written.clear()
         self._listed.clear()
-        self._was_cleared = False
+        self._was_cleared = self._has_writes = False
 
     def clear(self) -> None:
         """Evict everything, because resources may have changed in unknown ways."""
@@ -137,7 +168,13 @@ class Cache:
         self._refs.clear()
         self._missing.clear()
         self._lists.clear()
+        self.results.clear()
+        self.numbers.clear()
         self._kinds, self._was_cleared = None, True
+
+
+def _text_length(rows: FetchedRows) -> int:
+    return sum(len(value) for row in rows for value in row if isinstance(value, str | bytes))
 
 
 class NullCache(Cache):
@@ -153,6 +190,10 @@ class NullCache(Cache):
     def record_write(self, ref: Ref, resource: AnyResource | None) -> None: ...
 
     def put_list(self, name: str, key: Hashable, rows: tuple[Any, ...]) -> None: ...
+
+    def put_result(self, query: Statement, parameters: Mapping[str, Any], rows: FetchedRows) -> None: ...
+
+    def put_number(self, table: str, last: int | None) -> None: ...
 
 
 NO_CACHE = NullCache()

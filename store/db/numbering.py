@@ -11,7 +11,10 @@ _sequences = table("sqlite_sequence", column("name"), column("seq"))
 
 
 class Numbering:
-    """A sequence that continues from a column's maximum. Writes are serialized, so it is read once per transaction."""
+    """A sequence that continues from a column's maximum.
+
+    Writes are serialized, so it is read once per transaction. Where that takes a round trip, it stays in the cache.
+    """
 
     def __init__(self, numbers: Column[int]) -> None:
         self._table = numbers.table.name
@@ -24,12 +27,13 @@ class Numbering:
         """SQLite's sequence also covers deleted rows, and the revision at which numbering resumes after a restore."""
 
     def last(self, tx: Tx) -> int:
-        cached = tx.buffer.numbers.get(self._table)
+        cached = (tx.cache.numbers if tx.is_pipelining else tx.buffer.numbers).get(self._table)
         return int(tx.execute(self._queries[tx.connection.dialect.name]).scalar_one()) if cached is None else cached
 
     def take(self, tx: Tx, count: int = 1) -> int:
         """Reserve numbers for the next `count` rows that the caller writes, and return the first."""
         last = self.last(tx)
+        tx.cache.put_number(self._table, last + count if tx.is_pipelining else None)
         if tx.buffer.deferring:
             tx.buffer.numbers[self._table] = last + count
         return last + 1

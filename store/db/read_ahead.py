@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.resources.resource import Resource
+from rmctl.store.db.query_results import FetchedRows, QueryResults
 from rmctl.store.db.scopes import Scope
-from rmctl.store.db.statements import ANY_KEY, LOOKUPS_PER_QUERY, Statement
+from rmctl.store.db.statements import LOOKUPS_PER_QUERY, Statement
 
 Values = tuple[Any, ...]
 
@@ -38,15 +39,6 @@ class ReadSet:
             lookups.append(Lookup(parameters, values))
 
 
-class FetchedRows(list[Any]):
-    """A fully fetched result that implements the part of `Rows` used by lookups."""
-
-    __slots__ = ()
-
-    def first(self) -> Any:
-        return self[0] if self else None
-
-
 class ReadAhead:
     """On a miss, also fetches the lookups that are expected next. Each batch is prefetched at most once.
 
@@ -58,16 +50,13 @@ class ReadAhead:
         self._expected = expected
         self._fetched: set[tuple[Statement, int]] = set()
         """The batches that have been fetched, as (query, batch number)."""
-        self._results: defaultdict[Statement, dict[Hashable, tuple[Values, FetchedRows]]] = defaultdict(dict)
-        """Prefetched results, by query and key."""
-        self._readers: defaultdict[str, set[Statement]] = defaultdict(set)
-        """The queries that read each table."""
+        self._results = QueryResults()
 
     def lookup(self, query: Statement, parameters: dict[str, Any], fetch: Fetch) -> FetchedRows:
-        values, results = tuple(parameters.values()), self._results[query]
-        cached = results.get(_key(query, parameters))
-        if cached is not None and cached[0] == values:
-            return cached[1]
+        cached = self._results.find(query, parameters)
+        if cached is not None:
+            return cached
+        values = tuple(parameters.values())
         position = self._expected.positions[query].get(values, -1)
         number = position // LOOKUPS_PER_QUERY
         if position >= 0 and (query, number) not in self._fetched:
@@ -75,24 +64,13 @@ class ReadAhead:
             batch = self._expected.lookups[query][position : (number + 1) * LOOKUPS_PER_QUERY]
         else:
             batch = [Lookup(parameters, values)]
-        for table in query.reads():
-            self._readers[table].add(query)
         fetched = list(map(FetchedRows, fetch(query, batch)))
         for lookup, rows in zip(batch, fetched, strict=True):
-            results[_key(query, lookup.parameters)] = lookup.values, rows
+            self._results.put(query, lookup.parameters, rows)
         return fetched[0]
 
     def invalidate(self, table: str, scope: Scope) -> None:
-        for query in self._readers.get(table, ()):
-            key = query.key_of(scope)
-            if key is ANY_KEY:
-                self._results[query].clear()
-            else:
-                self._results[query].pop(key, None)
+        self._results.invalidate(table, scope)
 
     def clear(self) -> None:
         self._results.clear()
-
-
-def _key(query: Statement, parameters: dict[str, Any]) -> Hashable:
-    return query.key_of(query.scope(parameters))

@@ -27,6 +27,16 @@ def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:
     return lambda values: {column: values[name] for column, name in pins if name in values}
 
 
+def cascades(element: Any) -> tuple[tuple[str, str, str], ...]:
+    """Return the tables that a delete cascades to, each with its referencing column and the referenced column."""
+    if not element.is_delete:
+        return ()
+    keys = (key for table in element.table.metadata.tables.values() for key in table.foreign_keys)
+    return tuple(
+        (key.parent.table.name, key.parent.name, key.column.name) for key in keys if key.references(element.table)
+    )
+
+
 def pinned_columns(element: Any) -> dict[str, str]:
     """Map each column whose value is fixed by a parameter to that parameter's name."""
     if element.is_select:

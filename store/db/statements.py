@@ -15,7 +15,7 @@ from sqlalchemy.sql import ClauseElement
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.visitors import iterate
 
-from rmctl.store.db.scopes import Scope, pinned_columns, scope_reader
+from rmctl.store.db.scopes import Scope, cascades, pinned_columns, scope_reader
 
 Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
@@ -73,7 +73,19 @@ class Statement:
     here, because all columns are strings or numbers, which the driver returns unchanged.
     """
 
-    __slots__ = ("_forms", "_key", "_make", "_reads", "_tags", "batchable", "element", "scope", "single_row", "table")
+    __slots__ = (
+        "_forms",
+        "_key",
+        "_make",
+        "_reads",
+        "_tags",
+        "batchable",
+        "cascades",
+        "element",
+        "scope",
+        "single_row",
+        "table",
+    )
 
     def __init__(
         self,
@@ -93,6 +105,7 @@ class Statement:
         assert key or not batchable, "read-ahead results are invalidated by key"
         self.element = element
         self.scope = scope_reader(element) if key or element.is_dml else lambda _values: {}
+        self.cascades = cascades(element)
         self._key = itemgetter(*key) if key else lambda _scope: ANY_KEY
         self._tags = tuple((tags or {}).items())
         self.batchable = batchable
@@ -122,19 +135,19 @@ class Statement:
             return ANY_KEY
         return key
 
-    def run_all(self, connection: Any, dialect: Dialect, rows: Sequence[Values]) -> int:
-        """Run the write once per row, and return the number of rows changed. Rows may set different columns."""
-        changed = 0
+    def run_all(self, connection: Any, dialect: Dialect, rows: Sequence[Values]) -> list[Any]:
+        """Run the write once per row, and return the driver's cursors. Rows may set different columns."""
+        cursors = []
         for names, group in groupby(rows, tuple):
             sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
             pending = list(map(arguments, group))
             for size, multi_row_sql in _multi_row_inserts(sql, dialect.name):
                 while len(pending) >= size:
-                    changed += connection.execute(multi_row_sql, list(chain(*pending[:size]))).rowcount
+                    cursors.append(connection.execute(multi_row_sql, list(chain(*pending[:size]))))
                     del pending[:size]
             if pending:
-                changed += connection.executemany(sql, pending).rowcount
-        return changed
+                cursors.append(connection.executemany(sql, pending))
+        return cursors
 
     def run(self, connection: Any, dialect: Dialect, values: dict[str, Any] | Sequence[Values] | None) -> Any:
         """Execute the statement. Returns `Rows` for a query, or the driver's cursor (with `rowcount`) for a write."""

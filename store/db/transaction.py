@@ -12,7 +12,8 @@ from sqlalchemy.sql import Executable
 
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
-from rmctl.store.db.cache import NO_CACHE, Cache
+from rmctl.store.db.cache import KEY_COLUMNS, NO_CACHE, Cache
+from rmctl.store.db.query_results import FetchedRows
 from rmctl.store.db.read_ahead import Lookup, ReadAhead
 from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
@@ -70,6 +71,15 @@ class PinnedConnection:
     def in_transaction(self) -> bool:
         return bool(self.driver.in_transaction)
 
+    @property
+    def is_pipelining(self) -> bool:
+        """Whether statements are queued until a result is read, so that reading `rowcount` costs a round trip."""
+        return False
+
+    def check_later(self, check: Callable[[], None]) -> None:
+        """Call `check` as soon as the statements so far have run. It raises LookupError to prevent the commit."""
+        check()
+
     def begin(self, *, writing: bool) -> None:
         self.driver.execute("BEGIN IMMEDIATE" if writing else "BEGIN")
 
@@ -112,6 +122,7 @@ class Tx:
         "_follow",
         "_followed",
         "_pinned",
+        "_prefetches",
         "_watches",
         "buffer",
         "cache",
@@ -141,6 +152,7 @@ class Tx:
         self._watches = watches
         self._follow = follow
         self._followed = 0
+        self._prefetches: list[tuple[Statement, dict[str, Any]]] = []
         self.buffer = pinned.buffer
         self.connection = pinned.connection
         self._driver = pinned.driver
@@ -172,6 +184,11 @@ class Tx:
         """False once the database has aborted the transaction."""
         return self._pinned.in_transaction
 
+    @property
+    def is_pipelining(self) -> bool:
+        """Whether each query that misses the cache costs a round trip, while writes cost none."""
+        return self._pinned.is_pipelining
+
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         """Execute a statement. Returns `Rows` for a prepared statement, and a SQLAlchemy result otherwise."""
         if not isinstance(statement, Statement):
@@ -179,8 +196,30 @@ class Tx:
             return self.connection.execute(statement, parameters)
         if statement.batchable and self.read_ahead is not None and isinstance(parameters, dict):
             return self.read_ahead.lookup(statement, parameters, self._execute_each)
+        if self._pinned.is_pipelining and not statement.table and isinstance(parameters, dict | None):
+            return self._query_cached(statement, parameters or {})
         self.buffer.flush_for(statement, parameters)
         return statement.run(self._driver, self._dialect, parameters)
+
+    def prefetch(self, query: Statement, parameters: dict[str, Any]) -> None:
+        """Hint that a query will be needed soon. When pipelining, it shares the round trip of the next query."""
+        if self._pinned.is_pipelining:
+            self._prefetches.append((query, parameters))
+
+    def _query_cached(self, query: Statement, parameters: dict[str, Any]) -> FetchedRows:
+        """Save the round trip if the result is cached. On SQLite, caching would cost about as much as it saves."""
+        find = self.cache.results.find
+        prefetches, self._prefetches = self._prefetches, []
+        if (rows := find(query, parameters)) is not None:
+            return rows
+        lookups = [*(lookup for lookup in prefetches if find(*lookup) is None), (query, parameters)]
+        for lookup in lookups:
+            self.buffer.flush_for(*lookup)
+        queued = [statement.run(self._driver, self._dialect, values) for statement, values in lookups]
+        fetched = [FetchedRows(rows) for rows in reversed(queued)]  # the caller's query first, so it gets its own error
+        for lookup, rows in zip(reversed(lookups), fetched, strict=True):
+            self.cache.put_result(*lookup, rows)
+        return fetched[0]
 
     def _execute_each(self, query: Statement, lookups: Sequence[Lookup]) -> list[list[Any]]:
         for lookup in lookups:
@@ -202,7 +241,16 @@ class Tx:
         self.cache.invalidate(statement.table, scope)
         if self.read_ahead is not None:
             self.read_ahead.invalidate(statement.table, scope)
+        if statement.cascades:
+            self._invalidate_cascades(statement, scope)
         return True
+
+    def _invalidate_cascades(self, statement: Statement, scope: Scope) -> None:
+        for table, column, referenced in statement.cascades:
+            deleted = {column: scope[referenced]} if referenced in scope else {}
+            self.cache.invalidate(table, deleted)
+            if self.read_ahead is not None:
+                self.read_ahead.invalidate(table, deleted)
 
     def write(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         """Like `execute`, but also evict the cached rows that may be affected. Raises ReadOnly in a snapshot."""
@@ -213,9 +261,11 @@ class Tx:
         if isinstance(statement, Statement):
             self.buffer.flush()
             cursor = statement.run(self._driver, self._dialect, parameters)
-            if cursor.rowcount:
-                for values in (parameters,) if isinstance(parameters, dict) else parameters or ({},):
-                    self.cache.invalidate(statement.table, statement.scope(values))
+            if (self._pinned.is_pipelining and _evicts_little(statement, parameters)) or cursor.rowcount:
+                for values in _rows_of(parameters):
+                    scope = statement.scope(values)
+                    self.cache.invalidate(statement.table, scope)
+                    self._invalidate_cascades(statement, scope)
             return cursor
         table = getattr(statement, "table", None)
         if table is None or table is resources or table is labels:
@@ -281,6 +331,16 @@ class Tx:
         if self._followed < len(self.notifications):
             self._follow(self.notifications[self._followed :])
             self._followed = len(self.notifications)
+
+
+def _evicts_little(statement: Statement, parameters: Parameters) -> bool:
+    """Return True unless the write evicts a whole table, which is worth a round trip to avoid if it changes no row."""
+    column = KEY_COLUMNS.get(statement.table)
+    return column is None or column in statement.scope(_rows_of(parameters)[0])
+
+
+def _rows_of(parameters: Parameters) -> Sequence[Mapping[str, Any]]:
+    return (parameters,) if isinstance(parameters, dict) else parameters or ({},)
 
 
 def _no_uuid() -> str:

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from itertools import count, groupby
 from operator import itemgetter
 from typing import Any, Protocol
@@ -35,6 +36,8 @@ INDEPENDENT_OWNERS = {events.name: "uid", generations.name: "uid", labels.name: 
 class Connection(Protocol):
     driver: Any
     dialect: Dialect
+
+    def check_later(self, check: Callable[[], None]) -> None: ...
 
 
 class WriteBuffer:
@@ -161,15 +164,20 @@ class WriteBuffer:
         for table, table_rows in tables.items():
             owner = INDEPENDENT_OWNERS.get(table)
             for statement, values in _merged_runs(table_rows, owner) if owner else _runs(table_rows):
-                changed = statement.run_all(self._connection.driver, self._connection.dialect, values)
-                if statement.single_row and changed != len(values):
-                    raise LookupError(f"table {statement.table} does not match the server's cache")
+                cursors = statement.run_all(self._connection.driver, self._connection.dialect, values)
+                if statement.single_row:
+                    self._connection.check_later(partial(_check_all_changed, table, values, cursors))
 
     def _clear_rows(self) -> None:
         self._rows.clear()
         self._scopes.clear()
         self._keys.clear()
         self._parts.clear()
+
+
+def _check_all_changed(table: str, values: Sequence[Values], cursors: Sequence[Any]) -> None:
+    if sum(cursor.rowcount for cursor in cursors) != len(values):
+        raise LookupError(f"table {table} does not match the server's cache")
 
 
 def _runs(rows: Sequence[Row]) -> list[Run]:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,7 +20,7 @@ from tests.support.waiting import until
 
 
 class Relay:
-    """Forwards a loopback port to a database socket, and can blackhole traffic without closing connections."""
+    """Forwards a loopback port to a database socket, counting round trips. It can delay or blackhole traffic."""
 
     def __init__(self, url: str) -> None:
         conninfo = conninfo_to_dict(url)
@@ -31,6 +32,12 @@ class Relay:
         """If set, new connections get no response."""
         self.silence_after = b""
         """Forward these bytes when the client sends them, and then blackhole all traffic."""
+        self.latency_seconds = 0.0
+        """The delay that is added to each round trip."""
+        self.round_trips = 0
+        """How often a client has sent data after receiving some, across all connections."""
+        self._answered: set[socket.socket] = set()
+        self._counting = threading.Lock()
         self._sockets: list[socket.socket] = []
         self._frozen: set[socket.socket] = set()
         threading.Thread(target=self._accept, daemon=True).start()
@@ -64,9 +71,20 @@ class Relay:
                 if self.silence_after and self.silence_after in data:
                     self.silent, self.silence_after = True, b""
                     self.freeze()
+                self._track_turn(source, target)
                 target.sendall(data)
             if source not in self._frozen:
                 target.shutdown(socket.SHUT_RDWR)
+
+    def _track_turn(self, source: socket.socket, target: socket.socket) -> None:
+        if source.family == socket.AF_UNIX:
+            self._answered.add(target)
+        elif source in self._answered:
+            self._answered.discard(source)
+            with self._counting:
+                self.round_trips += 1
+            if self.latency_seconds:
+                time.sleep(self.latency_seconds)
 
 
 @contextmanager

@@ -209,7 +209,9 @@ def apply(
         return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
 
     if replay is not None:
-        replay.begin(tx, [submission.ref for submission in submissions])
+        refs = [submission.ref for submission in submissions]
+        namesakes = [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]  # admission looks them up
+        replay.begin(tx, [*refs, *namesakes])
     return write_all((submission.ref, partial(write_or_replay, submission)) for submission in submissions)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from time import monotonic  # noqa: TID251 (a socket timeout runs on real time)
 from typing import Any, TypeVar
 
@@ -15,13 +14,13 @@ from psycopg.adapt import Dumper, Loader
 from psycopg.errors import LockNotAvailable
 from psycopg.pq import TransactionStatus
 
+from rmctl.store.cluster.postgres.pipeline import Pipeline, Result
+
 log = structlog.get_logger("rmctl.store")
 T = TypeVar("T")
 LOCK = int.from_bytes(b"rmctl", "big")
 """The advisory lock that every write transaction holds."""
 CANCEL_SECONDS = 1.0
-MAX_CACHED_PARAMETERS = 50
-"""psycopg reparses a query on every execution if it has more parameters than this."""
 NO_RESPONSE = "no response within {seconds:g} s"
 SESSION = """
 SET jit = off; SET enable_seqscan = off; SET standard_conforming_strings = on; SET client_encoding = 'UTF8';
@@ -51,19 +50,24 @@ class LockTimedOut(Unavailable):
 
 
 class Driver(psycopg.Connection[Any]):
-    """A connection in autocommit mode, which never begins a transaction implicitly."""
+    """A connection in autocommit mode, which never begins a transaction implicitly.
 
+    `execute` and `executemany` go through `statements`. SQLAlchemy uses psycopg's cursors, which never prepare a
+    statement, because psycopg would deallocate all of the connection's prepared statements after a rollback.
+    """
+
+    statements: Pipeline
     timeout_seconds: float
     timeout_message = NO_RESPONSE
     on_timeout: Callable[[TimedOut], None] | None = None
 
     @classmethod
     def open(cls, parameters: Mapping[str, Any], timeout_seconds: float) -> Driver:
-        driver = cls.connect(autocommit=True, prepare_threshold=2, **parameters)
+        driver = cls.connect(autocommit=True, prepare_threshold=None, **parameters)
         driver.timeout_seconds = timeout_seconds
-        driver.prepared_max = 500
         driver.adapters.register_dumper(str, TextDumper)
         driver.adapters.register_loader("numeric", SumLoader)
+        driver.statements = Pipeline(driver)
         return driver
 
     @property
@@ -71,7 +75,8 @@ class Driver(psycopg.Connection[Any]):
         return self.pgconn.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
     def wait(self, gen: Generator[Any, Any, T], *args: Any, **options: Any) -> T:
-        """Wait for an operation, subject to the deadline. All of psycopg's I/O goes through here. Raises TimedOut."""
+        """Wait for an operation, subject to the deadline. All I/O goes through here. Raises TimedOut."""
+        self.statements.drain()  # a cursor's statement must not overtake the queued ones
         try:
             return super().wait(self._with_deadline(gen), *args, **options)
         except TimedOut as error:
@@ -108,7 +113,7 @@ class Driver(psycopg.Connection[Any]):
                 self.cancel_safe(timeout=CANCEL_SECONDS)
         self.close()
 
-    def wait_for_lock(self, begin: Callable[[], object], *, seconds: float, stalled_seconds: float) -> None:
+    def wait_for_lock(self, begin: Callable[[], T], *, seconds: float, stalled_seconds: float) -> T:
         """Retry `begin`, which takes the write lock with a `lock_timeout`. Raises LockTimedOut after `seconds`.
 
         If the lock holder has been idle for `stalled_seconds`, its transaction is terminated.
@@ -116,7 +121,7 @@ class Driver(psycopg.Connection[Any]):
         deadline = monotonic() + seconds
         while True:
             try:
-                begin()
+                return begin()
             except LockNotAvailable:
                 self.execute("COMMIT")  # the transaction has failed, so this rolls it back
                 for pid, _ in self.execute(END_STALLED, (LOCK, stalled_seconds)):
@@ -125,31 +130,25 @@ class Driver(psycopg.Connection[Any]):
                     )
                 if monotonic() > deadline:
                     raise LockTimedOut(f"another transaction has held the write lock for {seconds:g} s") from None
-            else:
-                return
 
-    def execute(self, query: Any, params: Any = None, **options: Any) -> psycopg.Cursor[Any]:
-        if isinstance(params, list) and len(params) > MAX_CACHED_PARAMETERS:
-            return psycopg.RawCursor(self).execute(_numbered(query, len(params)), params, **options)
-        return super().execute(query, params, **options)
+    def execute(self, sql: str, parameters: Sequence[Any] | None = None) -> Result:  # type: ignore[override]
+        """Run one statement, and prepare it if it has a parameter list. While deferring, this only queues it."""
+        return self._submit(sql, () if parameters is None else (parameters,))
 
-    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> psycopg.Cursor[Any]:
-        batch = list(rows)
-        if len(batch) == 1:  # a pipeline would cost more than it saves
-            return self.execute(sql, batch[0])
-        cursor = self.cursor()
-        cursor.executemany(sql, batch)
-        return cursor
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> Result:
+        return self._submit(sql, rows)
+
+    def _submit(self, sql: str, rows: Iterable[Sequence[Any]]) -> Result:
+        result = self.statements.submit(sql, *rows)
+        return result if self.statements.deferring else result.wait()
+
+    def run_script(self, sql: str) -> psycopg.Cursor[Any]:
+        """Run any number of statements in the simple query protocol, which works through any pooler."""
+        return self.cursor().execute(sql)
 
     def value(self, query: str) -> Any:
-        """Return the first column of the first row. The query is not prepared, so it works through any pooler."""
-        return self.execute(query, prepare=False).fetchall()[0][0]
-
-
-@lru_cache(maxsize=256)
-def _numbered(query: str, parameters: int) -> bytes:
-    """Replace the `%s` placeholders with PostgreSQL's `$1`, `$2` and so on."""
-    return (query % tuple(f"${number + 1}" for number in range(parameters))).encode()
+        """Return the first column of the first row."""
+        return self.run_script(query).fetchall()[0][0]
 
 
 class TextDumper(Dumper):

@@ -56,7 +56,7 @@ def engine_for(hosts: Hosts) -> Engine:
         else:
             driver.timeout_seconds = MAINTENANCE_SECONDS
             driver.wait_for_lock(
-                lambda: driver.execute(TAKE_LOCK),
+                lambda: driver.run_script(TAKE_LOCK),
                 seconds=MAINTENANCE_SECONDS,
                 stalled_seconds=MAINTENANCE_STALLED_SECONDS,
             )

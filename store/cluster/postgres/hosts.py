@@ -122,7 +122,7 @@ class Hosts:
             if hosts_of(parameters) not in self._pooler_checked:
                 _check_session_mode(driver, parameters)
                 self._pooler_checked.add(hosts_of(parameters))
-            driver.execute(SESSION)
+            driver.run_script(SESSION)
             driver.timeout_message = NO_RESPONSE
             store, revision, up_to_date = "", 0, True
             with suppress(UndefinedTable):  # an empty database

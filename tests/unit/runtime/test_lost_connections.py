@@ -81,4 +81,4 @@ def test_losing_the_connection_at_any_call_logs_no_error_and_repeats_nothing(tmp
             assert (outcome, [line for line in logged if line["log_level"] == "error"]) == ((1, []), []), fatal_call
             if not driver.closed:
                 break
-    assert fatal_call > 10
+    assert fatal_call > (4 if deferring else 10)

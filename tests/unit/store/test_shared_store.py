@@ -116,16 +116,18 @@ def test_reads_and_writes_continue_after_connections_are_terminated(a) -> None:
     assert a.write(count_up) == 2
 
 
-@pytest.mark.parametrize(("step", "stored"), [("commit", False), ("flush", True)])
-def test_a_write_reports_its_true_outcome_after_a_lost_connection(a, step: str, stored: bool) -> None:
+@pytest.mark.parametrize("stored", [False, True], ids=["before the commit", "before the flush"])
+def test_a_write_reports_its_true_outcome_after_a_lost_connection(a, stored: bool) -> None:
     connection = a.writer._connection
 
     def lose_once() -> None:
-        delattr(connection, step)
+        del connection.flush
+        if stored:
+            connection.driver.statements.drain()  # COMMIT is queued, and would share the flush's round trip
         postgres.end_connections(a.url)
-        getattr(PostgresConnection, step)(connection)
+        PostgresConnection.flush(connection)
 
-    setattr(connection, step, lose_once)
+    connection.flush = lose_once
     (request,) = a.write_all([count_up])
     assert (type(request.error), a.write(count_up)) == ((type(None), 2) if stored else (Failed, 1))
 
