@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -16,7 +17,10 @@ Fate = Literal["none", "all", "some"]
 
 @dataclass(frozen=True)
 class Event:
-    """`type` is W (write), S (sync), T (truncate) or U (unlink). For a truncated file, `offset` is the new length."""
+    """`type` is W (write), S (sync), T (truncate), R (rename) or U (unlink).
+
+    For a truncated file, `offset` is the new length. For a renamed file, `data` is the new name in the same directory.
+    """
 
     type: str
     path: PurePath
@@ -24,16 +28,17 @@ class Event:
     data: bytes
 
 
-def events(trace: bytes) -> Iterator[Event]:
+def events(trace: bytes, root: PurePath) -> Iterator[Event]:
+    """Parses a trace, making its paths relative to `root`."""
     at = 0
     while at < len(trace):
         type_, path_length, offset, length = HEADER.unpack_from(trace, at)
         at += HEADER.size
-        path = PurePath(trace[at : at + path_length].decode())
+        path = PurePath(trace[at : at + path_length].decode()).relative_to(root)
         at += path_length
-        data = trace[at : at + length] if type_ == b"W" else b""
+        data = trace[at : at + length] if type_ in b"WR" else b""
         at += len(data)
-        yield Event(type_.decode(), path, offset, data)
+        yield Event(type_.decode(), path, offset, data.rpartition(b"/")[2] if type_ == b"R" else data)
 
 
 @dataclass
@@ -42,8 +47,6 @@ class File:
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[Event] = field(default_factory=list)
-    named: bool = False
-    """Whether the parent directory was synced after the file was created."""
 
     def sync(self) -> None:
         for event in self.pending:
@@ -64,50 +67,56 @@ class File:
         return bytes(content)
 
 
+NameChange = dict[PurePath, File | None]
+"""An atomic change to the names in one directory. None removes a name."""
+
+
 class Disk:
-    """The disk state during a trace. Creating or removing a file is durable once its directory is synced."""
+    """The disk state during a trace.
+
+    Creating, renaming or removing a file is durable once its directory is synced. Until then, each such change may be
+    lost independently of the others. Directories are never lost, and empty files always are.
+    """
 
     def __init__(self) -> None:
-        self._files: dict[PurePath, File] = {}
-        self._removed: dict[PurePath, File] = {}
+        self._files: dict[PurePath, File | None] = {}
+        self._durable: dict[PurePath, File | None] = {}
+        self._pending: list[NameChange] = []
 
     def apply(self, event: Event) -> None:
-        path = event.path
+        path, file = event.path, self._files.get(event.path)
         match event.type:
+            case "W" | "T" if file is None:
+                self._change({path: File(pending=[event])})
             case "W" | "T":
-                self._files.setdefault(path, File()).pending.append(event)
-            case "S" if path in self._files:
-                self._files[path].sync()
+                file.pending.append(event)
+            case "S" if file is not None:
+                file.sync()
             case "S":
-                for name, file in self._files.items():
-                    file.named = file.named or name.parent == path
-                self._removed = {name: file for name, file in self._removed.items() if name.parent != path}
-            case "U" if path in self._files:
-                self._removed[path] = self._files.pop(path)
-            case _:
-                pass
+                self._durable |= {name: file for name, file in self._files.items() if name.parent == path}
+                self._pending = [change for change in self._pending if next(iter(change)).parent != path]
+            case "R":
+                self._change({path: None, path.with_name(event.data.decode()): file})
+            case "U":
+                self._change({path: None})
+
+    def _change(self, change: NameChange) -> None:
+        self._files |= change
+        self._pending.append(change)
 
     def lose(self, fate: Fate, random: Random, into: Path) -> None:
-        """Writes the files that survive a power loss to a directory."""
-        surviving = {
-            **self._surviving_files(self._removed, fate, random, undone=True),
-            **self._surviving_files(self._files, fate, random),
-        }
+        """Replaces a directory's contents with the files that survive a power loss."""
+        shutil.rmtree(into, ignore_errors=True)
+        into.mkdir()
+        surviving = dict(self._durable)
+        for change in self._pending:
+            if fate == "all" or (fate == "some" and random.random() < 0.5):
+                surviving |= change
         for path, file in surviving.items():
-            if not path.name.endswith("-shm"):
-                (into / path.name).write_bytes(file.after_loss(fate, random))
-
-    @staticmethod
-    def _surviving_files(
-        files: dict[PurePath, File], fate: Fate, random: Random, *, undone: bool = False
-    ) -> dict[PurePath, File]:
-        """Returns the files whose names survive. Unless the directory was synced, that depends on `fate`."""
-        surviving = {}
-        for path, file in files.items():
-            happens = fate == "all" or (fate == "some" and random.random() < 0.5)
-            if (file.named and not undone) or (undone and file.named and not happens) or (not undone and happens):
-                surviving[path] = file
-        return surviving
+            if file is not None and not path.name.endswith("-shm"):
+                copy = into / path
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                copy.write_bytes(file.after_loss(fate, random))
 
 
 def _write(content: bytearray, event: Event) -> None:

@@ -39,19 +39,24 @@ class Survey:
 
 
 def trace(directory: Path, synchronous: str) -> list[Event]:
-    """Runs the store under the tracer. Raises RuntimeError if there is no C compiler."""
+    """Runs the store under the tracer."""
+    return trace_module("tests.powerloss.run", directory / f"data-{synchronous}", synchronous)
+
+
+def trace_module(module: str, data: Path, *arguments: str) -> list[Event]:
+    """Runs a workload that writes below `data`, and returns its events with paths relative to that directory.
+
+    Raises RuntimeError if there is no C compiler.
+    """
     if shutil.which("cc") is None:
         raise RuntimeError("no C compiler for the tracer: install gcc and libc6-dev")
-    library = directory / "trace.so"
+    library, into = data.with_name("trace.so"), data.with_suffix(".trace")
     compiler = ["cc", "-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o", str(library), str(HERE / "trace.c"), "-ldl"]
     subprocess.run(compiler, check=True)
-    data = directory / f"data-{synchronous}"
     data.mkdir()
-    into = directory / f"trace-{synchronous}"
     environment = os.environ | {"LD_PRELOAD": str(library), "TRACE_BELOW": str(data), "TRACE_INTO": str(into)}
-    command = [sys.executable, "-m", "tests.powerloss.run", str(data), synchronous]
-    subprocess.run(command, cwd=ROOT, env=environment, check=True)
-    return list(events(into.read_bytes()))
+    subprocess.run([sys.executable, "-m", module, str(data), *arguments], cwd=ROOT, env=environment, check=True)
+    return list(events(into.read_bytes(), data))
 
 
 def explore(traced: list[Event], states: int, seed: int, directory: Path) -> Survey:
@@ -65,8 +70,6 @@ def explore(traced: list[Event], states: int, seed: int, directory: Path) -> Sur
         else:
             disk.apply(event)
         for _ in range(at[number]):
-            shutil.rmtree(directory, ignore_errors=True)
-            directory.mkdir()
             disk.lose(random.choice(FATES), random, directory)
             _check(directory / "state.db", acknowledged, survey)
     return survey

@@ -1,7 +1,8 @@
-/* Preloaded before libc: records every write, sync, truncation and removal below a folder, in order.
+/* Preloaded before libc: records every write, sync, truncation, rename and removal below a directory, in order.
  *
- * TRACE_BELOW is the folder, TRACE_INTO the file that takes the records. One record: a letter (W write, S sync,
- * T truncate, U unlink), the length of the path, offset, length of the data, the path, the data.
+ * TRACE_BELOW is the directory, and TRACE_INTO is the trace file, which several processes may share. A record is a
+ * letter (W write, S sync, T truncate, R rename, U unlink), the path's length, an offset, the data's length, the path
+ * and the data. The data of a rename is the new path.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -13,6 +14,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/types.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 struct header {
@@ -21,6 +23,9 @@ struct header {
     int64_t offset;
     int64_t length;
 } __attribute__((packed));
+
+/* Shims and shells assign the low descriptors themselves. */
+#define FIRST_FREE_DESCRIPTOR 200
 
 static pthread_mutex_t turn = PTHREAD_MUTEX_INITIALIZER;
 static int into = -1;
@@ -31,6 +36,7 @@ static int (*real_fsync)(int);
 static int (*real_fdatasync)(int);
 static int (*real_ftruncate)(int, off64_t);
 static int (*real_unlink)(const char *);
+static int (*real_rename)(const char *, const char *);
 
 __attribute__((constructor)) static void set_up(void)
 {
@@ -40,9 +46,14 @@ __attribute__((constructor)) static void set_up(void)
     real_fdatasync = dlsym(RTLD_NEXT, "fdatasync");
     real_ftruncate = dlsym(RTLD_NEXT, "ftruncate64");
     real_unlink = dlsym(RTLD_NEXT, "unlink");
+    real_rename = dlsym(RTLD_NEXT, "rename");
     below = getenv("TRACE_BELOW");
-    if (below && getenv("TRACE_INTO"))
-        into = open(getenv("TRACE_INTO"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    if (below && getenv("TRACE_INTO")) {
+        int opened = open(getenv("TRACE_INTO"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+
+        into = fcntl(opened, F_DUPFD_CLOEXEC, FIRST_FREE_DESCRIPTOR);
+        close(opened);
+    }
 }
 
 /* Whether a descriptor is one of ours to follow, and under which path. */
@@ -61,25 +72,14 @@ static int followed(int descriptor, char path[PATH_MAX])
     return strncmp(path, below, strlen(below)) == 0;
 }
 
-static void put(const void *data, size_t length)
-{
-    while (length > 0) {
-        ssize_t done = real_write(into, data, length);
-        if (done <= 0)
-            abort();
-        data = (const char *)data + done;
-        length -= (size_t)done;
-    }
-}
-
 static void record(char what, const char *path, int64_t offset, const void *data, int64_t length)
 {
     struct header header = {what, (uint32_t)strlen(path), offset, length};
+    struct iovec parts[] = {
+        {&header, sizeof header}, {(void *)path, header.path_length}, {(void *)data, data ? (size_t)length : 0}};
 
-    put(&header, sizeof header);
-    put(path, header.path_length);
-    if (data)
-        put(data, (size_t)length);
+    if (writev(into, parts, 3) != (ssize_t)(parts[0].iov_len + parts[1].iov_len + parts[2].iov_len))
+        abort();
 }
 
 ssize_t pwrite64(int descriptor, const void *data, size_t length, off64_t offset)
@@ -160,6 +160,20 @@ int ftruncate64(int descriptor, off64_t length)
 int ftruncate(int descriptor, off_t length)
 {
     return ftruncate64(descriptor, length);
+}
+
+int rename(const char *path, const char *new_path)
+{
+    int result;
+
+    if (into < 0 || strncmp(path, below, strlen(below)) != 0)
+        return real_rename(path, new_path);
+    pthread_mutex_lock(&turn);
+    result = real_rename(path, new_path);
+    if (result == 0)
+        record('R', path, 0, new_path, (int64_t)strlen(new_path));
+    pthread_mutex_unlock(&turn);
+    return result;
 }
 
 int unlink(const char *path)
