@@ -144,7 +144,10 @@ def _merged_entry(entry: Document, template: Document) -> Document:
     """Merge an entry with its template and with all the defaults that its jobs receive."""
     merged = merge_with_template(entry, without(template, "images"))
     defaulted = JobEntry.model_validate(merged).model_dump(mode="json", by_alias=True)
-    defaults = PartialRequirements.defaults() | ({"essential": False} if defaulted["count"] > 1 else {})
+    if defaulted["tasks"]:
+        defaulted["count"] = merged.get("count")
+    is_redundant = defaulted["tasks"] or defaulted["count"] > 1
+    defaults = PartialRequirements.defaults() | ({"essential": False} if is_redundant else {})
     return {
         **defaulted,
         "requirements": {**defaulted["requirements"], **defaults, **without_nulls(defaulted["requirements"])},

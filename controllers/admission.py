@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
+from rmctl.controllers.array_rules import change_errors
 from rmctl.controllers.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
@@ -134,6 +135,7 @@ def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expecte
 
 def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
     problems = _own_pool(spec, lookups) + _service_name_conflict(ref, lookups)
+    problems += change_errors(spec, lookups.stored(ref))
     if spec.resilience_policy is not None:
         problems += _pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
     try:
@@ -250,6 +252,8 @@ def _addresses(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[FieldError
             continue
         if target is None or reference.job not in known:
             problems.append(_unknown(field, "job", reference.job, known))
+        elif target.spec.tasks is not None:
+            problems.append(FieldError(field, f'job "{reference.job}" is an array, which has no address'))
         elif reference.field != "address" and not target.spec.requirements.host_ports:
             name = f"${{{PREFIX}{reference.job}.{reference.field}}}"
             remedy = f"add them to spec.jobs[{target.entry}].requirements"
@@ -281,9 +285,8 @@ def _awaited_jobs(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> li
 
 def _job_names(bundle: Document | None) -> set[str]:
     entries = () if bundle is None else bundle.get("jobs", ())
-    return {
-        member_name(entry["jobName"], index + 1) for entry in entries for index in range(int(entry.get("count", 1)))
-    }
+    counts = {entry["jobName"]: 1 if entry.get("tasks") else int(entry.get("count", 1)) for entry in entries}
+    return {member_name(name, index + 1) for name, count in counts.items() for index in range(count)}
 
 
 def _missing_parameters(jobs: Iterable[ExpectedJob]) -> set[tuple[str, str, str]]:
@@ -294,6 +297,7 @@ def _missing_parameters(jobs: Iterable[ExpectedJob]) -> set[tuple[str, str, str]
         for field, text in job.texts_with_references()
         for name in reference_names(text)
         if name.startswith(PARAMETER) and name.removeprefix(PARAMETER) not in job.spec.parameters
+        if job.spec.tasks is None or name.removeprefix(PARAMETER) not in job.spec.tasks.common_parameter_names
     }
 
 

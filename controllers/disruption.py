@@ -157,7 +157,7 @@ def is_running_to_completion(job: Job) -> bool:
     was_service = job.spec.is_cron and job.status.schedule is None and not job.spec.run_to_completion
     if not job.spec.runs_to_completion or was_service:
         return False
-    return job.status.phase in ("starting", "running") and job.status.instance_id is not None
+    return job.status.phase in ("starting", "running") and (job.status.instance_id or job.status.tasks) is not None
 
 
 def is_same_group(job: Job, other: Job) -> bool:

@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from rmctl.controllers.array_rules import array_problems
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import merge_with_template, with_defaults
@@ -123,11 +124,16 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
         job
         for role in ROLES[: spec.replica_count]
         for index, entry in enumerate(spec.jobs)
-        for member in range(1, entry.count + 1)
+        for member in range(1, entry.job_count + 1)
         if (job := _job(name, role, spec, index, member, merged[index], rules, errors)) is not None
     ]
     expected = [_with_reference_labels(replace(job, texts=texts) if texts else job) for job in expected]
     errors += [error for job in expected for error in _without_port(job)]
+    errors += [
+        FieldError(f"spec.jobs[{job.entry}].{field}", problem)
+        for job in expected
+        for field, problem in array_problems(job.spec, job.texts_with_references())
+    ]
     ports = {job.key.job: job.spec.requirements.host_ports for job in expected}
     errors += problems(spec, ports, rules.together)
     if errors:
@@ -347,6 +353,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "sameAz": _unless("soft", spec.intra_replica_placement.same_az),
         "coLocateWith": sorted(rules.together[job] - {job}) or None,
         "separateFrom": sorted(rules.separate[job]) or None,
+        "count": entry.count if entry.tasks is not None and "count" in entry.model_fields_set else None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
         "runToCompletion": entry.run_to_completion or _is_legacy_run(spec, entry) or None,

@@ -18,16 +18,16 @@ PORT_OF_URL = re.compile(r"http://[^/]*:([0-9]+)(?:/|$)", re.ASCII)
 def member_document(entry: JobEntry, merged: Document, member: int) -> Document:
     """Return one job's fields, given the entry merged with its template. Raises ValueError for a port above 65535.
 
-    Members are non-essential by default, so that one crash-looping member does not take down the others.
+    Members and arrays are non-essential by default, so that one failure does not take down the other jobs.
     """
     requirements = dict(merged.get("requirements", {}))
     requested_ports = requirements.get(PORTS, ())
     for port in requested_ports:
-        port_of_member(port, entry.count)  # all members raise the same error, so it is reported only once
+        port_of_member(port, entry.job_count)  # all members raise the same error, so it is reported only once
     ports = [port_of_member(port, member) for port in requested_ports]
     if ports:
         requirements[PORTS] = ports
-    if entry.count > 1:
+    if entry.count > 1 or entry.tasks is not None:
         requirements.setdefault("essential", False)
     document = {**merged, "requirements": requirements, **({"member": member} if member > 1 else {})}
     for field in PROBES:

@@ -20,6 +20,8 @@ def dormant(job: str) -> str:
 
 def fix_and_restart(problem: str, owner: str) -> str:
     """Append recovery instructions to an error that is not retried. `owner` has the form `bundle/site`."""
+    if owner.startswith("bundle/"):
+        return f"{problem}. Fix the cause, then run `rmctl restart {owner} --failed`"
     return f"{problem}. Fix the cause, then re-apply the {owner.partition('/')[0]} or run `rmctl restart {owner}`"
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from sqlalchemy import bindparam, exists, func, or_, select, update
+from sqlalchemy import bindparam, delete, exists, func, or_, select, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import canonical
@@ -18,6 +18,7 @@ from rmctl.resources.records.effect import (
     CANCELLED,
     INVALID_SPEC,
     NODE_SPECIFIC_ERRORS,
+    ROUTINE_KINDS,
     STOPPED_FIRST,
     Absent,
     Applied,
@@ -57,6 +58,7 @@ _ours = or_(table.c.provider != AGENTS, ~_owned_by_other_server)
 """A command is handled by the server that owns its node's stream."""
 _insert = prepared(insert(table).on_conflict_do_nothing())
 _find = prepared(select(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
+_forget = prepared(delete(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
 _of_owner = select(table).where(table.c.uid == bindparam("u")).order_by(table.c.created_at, table.c.key)
 _list_open = prepared(_of_owner.where(OPEN))
 _any_open = prepared(select(exists().where(table.c.uid == bindparam("u"), OPEN)))
@@ -164,7 +166,8 @@ def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
     )
     if EFFECTS.insert(tx, _insert, row_of(new), new):
         tx.notify(EffectDue(effect.provider, tx.now))
-        events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.description))
+        if effect.kind not in ROUTINE_KINDS:
+            events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.description))
         return new
     existing = find(tx, owner.uid, effect.key)
     assert existing is not None
@@ -366,6 +369,12 @@ def withdraw(tx: Tx, uid: str, key: str) -> None:
         values = {"cancelled": 1, "state": "rejected", "code": "cancelled", "error": UNWANTED, "completed_at": tx.now}
     tx.write(_update_open, {"b_uid": uid, "b_key": key, **values})
     tx.notify(EffectDue(effect.provider, tx.now))
+
+
+def forget(tx: Tx, effect: EffectRecord) -> None:
+    """Delete the record of a finished effect, which must exist."""
+    assert effect.final
+    EFFECTS.remove(tx, _forget, {"u": effect.uid, "k": effect.key}, effect)
 
 
 def make_due(tx: Tx, target: str) -> None:

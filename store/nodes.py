@@ -6,8 +6,10 @@ Only the agent API writes this data. Reconciles never do.
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections.abc import Mapping
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any
 
 from sqlalchemy import Double, Row, bindparam, cast, delete, func, select, update
@@ -175,6 +177,13 @@ def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -
     return matches if node is None else tuple(i for i in matches if i.node == node)
 
 
+def find_instance(tx: Tx, uid: str, attempt: int, instance: str) -> Instance | None:
+    """Look up an instance by bisection, because an array may have thousands."""
+    rows = INSTANCES.list(tx, uid)
+    position = bisect_left(rows, (attempt, instance), key=attrgetter("attempt", "id"))
+    return rows[position] if position < len(rows) and rows[position].id == instance else None
+
+
 def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:
     """Return the instances on a node that exited unprompted without ever becoming ready.
 
@@ -226,7 +235,7 @@ def list_log_tails(tx: Tx, uid: str) -> tuple[LogTail, ...]:
 def _trim(tx: Tx, uid: str) -> None:
     ended = [i for i in list_instances(tx, uid=uid) if not i.alive]
     for instance in sorted(ended, key=lambda i: i.at)[:-KEEP_ENDED]:
-        tx.write(_drop_instance, {"b_uid": uid, "b_id": instance.id})
+        INSTANCES.remove(tx, _drop_instance, {"b_uid": uid, "b_id": instance.id}, instance)
 
 
 def _read_facts(row: Row[Any]) -> NodeFacts:

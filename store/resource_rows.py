@@ -217,6 +217,8 @@ def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
 
 
 def _is_pending(row: Any) -> bool:
+    if '"needsSlots":true' in row.status:  # an array that is running, but is waiting for more capacity
+        return True
     may_be_pending = '"pending"' in row.status or '"phase"' not in row.status
     return may_be_pending and json.loads(row.status).get("phase") in (None, "pending")
 

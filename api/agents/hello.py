@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rmctl.api.agents.instances import Ownership, check_ownership, enqueue_job, put_instance, put_newer
+from rmctl.api.agents import slots
+from rmctl.api.agents.instances import Ownership, enqueue_job, ownership_of, put_instance, put_newer
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
@@ -19,6 +20,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import DatabaseMismatch, Instance, Inventory, NodeFacts
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger
@@ -239,16 +241,16 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobAllocation], miss
     for instance in hello.instances:
         key = instance.uid, instance.id
         known = stored.get(key)
-        ownership = (
-            check_ownership(tx, hello.node, *key)
-            if known is None
-            else Ownership(known, ours=True, claimed=key in claimed)
-        )
+        ownership = ownership_of(tx, instance) if known is None else Ownership(known, ours=True, claimed=key in claimed)
+        progress = hello.progress.get(instance.id)
         if ownership.ours:
-            put_newer(tx, instance, known)
-        if instance.alive and not (
-            ownership.ours and ownership.claimed and (key in current or _is_wanted(tx, instance))
-        ):
+            put_newer(tx, instance, known, progress)
+        if instance.key == SLOT_KEY:
+            is_wanted = slots.resume(tx, instance, progress)
+        else:
+            is_ours = instance.alive and ownership.ours and ownership.claimed
+            is_wanted = is_ours and (key in current or _is_wanted(tx, instance))
+        if instance.alive and not is_wanted:
             superseded.append(instance.id)
             enqueue_job(tx, instance.uid)
     return (*superseded, *sorted(orphans))

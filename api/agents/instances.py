@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rmctl.api.agents import slots
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.resource_usage import Consumption
+from rmctl.resources.records.task_report import SlotProgress
 from rmctl.store import effects, job_usage, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -36,18 +38,25 @@ def check_ownership(tx: Tx, node: str, uid: str, instance: str) -> Ownership:
     return Ownership(known, ours, any(claim.instance == instance for claim in claims))
 
 
+def ownership_of(tx: Tx, instance: Instance) -> Ownership:
+    """Like `check_ownership`, for a reported instance. A slot is found without scanning its array's other slots."""
+    if slots.slot_of(tx, instance) is not None:
+        return Ownership(nodes.find_instance(tx, instance.uid, instance.attempt, instance.id), ours=True, claimed=True)
+    return check_ownership(tx, instance.node, instance.uid, instance.id)
+
+
 def _has_start_command(tx: Tx, node: str, uid: str, instance: str) -> bool:
     return resources.by_uid(tx, uid) is not None and any(
         effect.target == node and effect.request.get("instance") == instance for effect in effects.list_of(tx, uid)
     )
 
 
-def put_newer(tx: Tx, instance: Instance, known: Instance | None) -> None:
+def put_newer(tx: Tx, instance: Instance, known: Instance | None, progress: SlotProgress | None = None) -> None:
     """Store the instance, unless that would revert it to an earlier state. An exit is final."""
     if known is not None and (not known.alive or RANK[instance.state] < RANK[known.state]):
         return
     if known != instance:
-        put_instance(tx, instance)
+        put_instance(tx, instance, progress)
         if not instance.alive and (instance.cpu_seconds or instance.peak_memory_bytes):
             _add_consumption(tx, instance)
 
@@ -58,10 +67,13 @@ def _add_consumption(tx: Tx, instance: Instance) -> None:
         job_usage.add_consumption(tx, job.uid, Consumption(instance.cpu_seconds, instance.peak_memory_bytes))
 
 
-def put_instance(tx: Tx, instance: Instance) -> None:
+def put_instance(tx: Tx, instance: Instance, progress: SlotProgress | None = None) -> None:
     """Store the instance and enqueue its job. An exit also enqueues the node, since it may indicate a node failure."""
     nodes.put_instance(tx, instance)
-    job_exists = enqueue_job(
+    slot = slots.slot_of(tx, instance)
+    if slot is not None:
+        slots.store_change(tx, slot, instance, progress)
+    job_exists = slot is not None or enqueue_job(
         tx, instance.uid, START_RESULT_WAIT_SECONDS if instance.alive and _awaits_start_result(tx, instance) else 0.0
     )
     if instance.alive:

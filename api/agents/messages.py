@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.slots import batch_to_wire, outputs_from_wire, progress_from_wire
 from rmctl.api.proto.translate import (
     MAX_HANDOVER_BYTES,
     TOO_OLD_FOR_BATCH,
@@ -25,11 +26,14 @@ from rmctl.controllers.providers.agent_commands import (
     Handover,
     PullImage,
     ReadOutput,
+    RunTasks,
     StartJob,
     StartPrepared,
+    StartSlots,
     StopJob,
     WriteFiles,
 )
+from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
@@ -37,6 +41,8 @@ from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
+from rmctl.resources.records.task_report import SlotProgress, TaskOutput
+from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.store.maintenance.epochs import Epoch
 
 MAX_TAIL_BYTES = 64 * 1024
@@ -85,6 +91,8 @@ class Hello:
     """Seconds since the machine booted. Older agents send 0."""
     epoch: Epoch | None = None
     """The last epoch that the agent has seen, with an empty store ID if there was none. None for older agents."""
+    progress: Mapping[str, SlotProgress] = field(default_factory=dict)
+    """The progress of the instances that are slots, keyed by instance ID."""
 
 
 def parse_message(data: bytes) -> wire.Up:
@@ -131,6 +139,11 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
             uptime=message.uptime_ms / 1000,
             epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,
+            progress={
+                instance.instance_id: progress_from_wire(instance.progress, now=now)
+                for instance in message.instances
+                if instance.HasField("progress")
+            },
         )
     except ValueError as error:
         raise Malformed(f"hello.{error}") from error
@@ -155,6 +168,20 @@ def parse_report(message: wire.Report, node: str, now: float) -> tuple[int, Inst
         return message.seq, instance_from_wire(message.instance, node, now=now)
     except ValueError as error:
         raise Malformed(f"report.{error}") from error
+
+
+def parse_progress(message: wire.SlotProgress, now: float) -> SlotProgress:
+    try:
+        return progress_from_wire(message, now=now)
+    except ValueError as error:
+        raise Malformed(str(error)) from error
+
+
+def parse_outputs(message: wire.TaskOutputs) -> tuple[TaskOutput, ...]:
+    try:
+        return outputs_from_wire(message)
+    except ValueError as error:
+        raise Malformed(str(error)) from error
 
 
 def parse_log_tail(message: wire.LogTail, now: float) -> LogTail:
@@ -239,6 +266,10 @@ def command_to_wire(command: Command) -> wire.Command:
     match command:
         case StartJob():
             message.start.CopyFrom(_start(command))
+        case StartSlots(start=start, slots=slots):
+            message.start_slots.CopyFrom(wire.StartSlots(start=_start(start), slots=map(_slot, slots)))
+        case RunTasks(slots=slots):
+            message.run_tasks.slots.extend(map(_slot_command, slots))
         case StartPrepared(instance=instance):
             message.start_prepared.instance_id = instance
         case StopJob(instance=instance, grace_seconds=grace):
@@ -258,14 +289,7 @@ def command_to_wire(command: Command) -> wire.Command:
         case PullImage(image=image, login=login, always=always):
             message.pull.CopyFrom(wire.Pull(image=image, login=login, always=always))
         case ReadOutput():
-            directory = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
-            query = wire.ReadOutput(folder=directory, instance_id=command.instance, since=command.since)
-            query.position, query.timestamps = command.position, command.timestamps
-            if command.last_lines is not None:
-                query.last_lines = command.last_lines
-            if command.last_bytes is not None:
-                query.last_bytes = command.last_bytes
-            message.read_output.CopyFrom(query)
+            message.read_output.CopyFrom(_read_output(command))
         case Handover(instance=instance, message=action, move=move, payload=payload):
             message.handover.CopyFrom(wire.Handover(instance_id=instance, message=action, move=move, payload=payload))
     return message
@@ -312,6 +336,37 @@ def _start(command: StartJob) -> wire.Start:
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),
     )
+
+
+def _read_output(command: ReadOutput) -> wire.ReadOutput:
+    directory = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
+    query = wire.ReadOutput(folder=directory, instance_id=command.instance, since=command.since)
+    query.position, query.timestamps = command.position, command.timestamps
+    if command.last_lines is not None:
+        query.last_lines = command.last_lines
+    if command.last_bytes is not None:
+        query.last_bytes = command.last_bytes
+    if (task := command.task) is not None:
+        log = wire.TaskLog(index=task.task, attempt=task.attempt, begin=task.log_begin, end=task.log_end)
+        query.task.CopyFrom(log)
+    return query
+
+
+def _slot(slot: SlotCommand) -> wire.Slot:
+    return wire.Slot(
+        instance_id=slot.instance,
+        instance_key=SLOT_KEY,
+        attempt=slot.number,
+        devices=slot.devices,
+        gpu_index=slot.gpu_index,
+        batch=None if slot.batch is None else batch_to_wire(slot.batch),
+    )
+
+
+def _slot_command(slot: SlotCommand) -> wire.SlotCommand:
+    if slot.batch is None:
+        return wire.SlotCommand(instance_id=slot.instance, stop=True, grace_seconds=0 if slot.kill else None)
+    return wire.SlotCommand(instance_id=slot.instance, batch=batch_to_wire(slot.batch))
 
 
 def _file(file: File) -> wire.File:

@@ -10,8 +10,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from rmctl.api.agents import slots
 from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
-from rmctl.api.agents.instances import check_ownership, put_newer
+from rmctl.api.agents.instances import check_ownership, ownership_of, put_newer
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -22,6 +23,7 @@ from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resources
 from rmctl.store.cluster import streams
@@ -49,6 +51,17 @@ class Report(NamedTuple):
     node: str
     seq: int
     instance: Instance
+    progress: SlotProgress | None = None
+    """The final results, if the instance is a slot that has exited."""
+
+
+class SlotUpdate(NamedTuple):
+    """A slot's results or output tails. Unlike a report, it is not numbered or acknowledged."""
+
+    node: str
+    progress: SlotProgress
+    outputs: tuple[TaskOutput, ...] = ()
+    seq: int = 0
 
 
 class AgentFacts:
@@ -111,7 +124,7 @@ class AgentFacts:
         """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""
         self._samples.append((node, samples))
 
-    def report_all(self, reports: Sequence[Report]) -> list[ReportResult]:
+    def report_all(self, reports: Sequence[Report | SlotUpdate]) -> list[ReportResult]:
         """Store instance changes in one write, ignoring sequence numbers that are already stored.
 
         Each node's reports are stored atomically, because a node never resends a report that precedes the last stored
@@ -132,11 +145,11 @@ class AgentFacts:
                 results[index] = request.error or request.result[number]
         return results
 
-    def _store_reports(self, tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
+    def _store_reports(self, tx: Tx, reports: Sequence[Report | SlotUpdate]) -> list[StopJob | None]:
         results = _store_reports(tx, reports)
-        for node, _, instance in reports:
-            if resources.by_uid(tx, instance.uid) is not None:  # an entry for a deleted job would leak
-                self._job_directories.add(node, instance.uid)
+        for uid in {report.instance.uid for report in reports if isinstance(report, Report)}:
+            if resources.by_uid(tx, uid) is not None:  # an entry for a deleted job would leak
+                self._job_directories.add(reports[0].node, uid)
         return results
 
     def log_tail(self, node: str, tail: LogTail) -> None:
@@ -203,25 +216,28 @@ def _retry_effects(tx: Tx, node: str) -> None:
     effects.make_due(tx, node)
 
 
-def _store_reports(tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
+def _store_reports(tx: Tx, reports: Sequence[Report | SlotUpdate]) -> list[StopJob | None]:
     """Store one node's reports, ignoring sequence numbers that are already stored."""
     streams.check_local(tx, reports[0].node)
     facts = nodes.facts(tx, reports[0].node)
     if facts is None:
         return [None] * len(reports)
     results, newest = [], facts.report_seq
-    for node, seq, instance in reports:
-        results.append(_store_report(tx, node, instance) if seq > newest else None)
-        newest = max(newest, seq)
+    for report in reports:
+        if isinstance(report, SlotUpdate):
+            slots.store_update(tx, report.node, report.progress, report.outputs)
+        results.append(_store_report(tx, report) if isinstance(report, Report) and report.seq > newest else None)
+        newest = max(newest, report.seq)
     if newest > facts.report_seq:
         nodes.set_report_seq(tx, facts.node, newest)
     return results
 
 
-def _store_report(tx: Tx, node: str, instance: Instance) -> StopJob | None:
-    ownership = check_ownership(tx, node, instance.uid, instance.id)
+def _store_report(tx: Tx, report: Report) -> StopJob | None:
+    instance = report.instance
+    ownership = ownership_of(tx, instance)
     if ownership.ours:
-        put_newer(tx, instance, ownership.known)
+        put_newer(tx, instance, ownership.known, report.progress)
     may_run = not instance.alive or (ownership.ours and ownership.claimed)
     return None if may_run or pauses.find_hold(tx) is not None else stop_stray(instance.id)
 

@@ -33,11 +33,13 @@ from rmctl.api.agents.messages import (
     parse_log_tail,
     parse_message,
     parse_notice,
+    parse_outputs,
+    parse_progress,
     parse_report,
     parse_result,
 )
 from rmctl.api.agents.old_agents import Translator, translator_for
-from rmctl.api.agents.reports import AgentFacts, Report, ReportResult
+from rmctl.api.agents.reports import AgentFacts, Report, ReportResult, SlotUpdate
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
@@ -45,6 +47,7 @@ from rmctl.controllers.providers.agent_commands import Command, ForgetJob
 from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import ApplyResult
+from rmctl.resources.records.task_report import SlotProgress
 from rmctl.store.errors import StoreError, StreamMoved
 from rmctl.store.notifications import EffectsResumed, StreamOwned
 from rmctl.store.store import Store
@@ -178,7 +181,7 @@ class AgentService:
         self._effect_retries = SharedWrites[str, None](
             partial(self._write, self._facts.retry_effects), HEARTBEAT_BATCH_SIZE
         )
-        self._reports = Batcher[tuple[Report, _Stream]](
+        self._reports = Batcher[tuple[Report | SlotUpdate, _Stream]](
             partial(store_reports, partial(self._write, self._facts.report_all))
         )
         self._late_results = Batcher(self._retry_after_late_results)
@@ -330,8 +333,14 @@ class AgentService:
                 await stream.write(wire.Down(ack=ack))
             case "report":
                 seq, instance = parse_report(up.report, node, self._now())
-                await stream.admit_report()
-                self._reports.add((Report(node, seq, instance), stream))
+                reported = up.report.instance
+                progress = parse_progress(reported.progress, self._now()) if reported.HasField("progress") else None
+                await self._add_report(Report(node, seq, instance, progress), stream)
+            case "progress":
+                await self._add_report(SlotUpdate(node, parse_progress(up.progress, self._now())), stream)
+            case "task_outputs":
+                slot = SlotProgress(up.task_outputs.job_uid, up.task_outputs.instance_id)
+                await self._add_report(SlotUpdate(node, slot, parse_outputs(up.task_outputs)), stream)
             case "log_tail":
                 await self._write(self._facts.log_tail, node, parse_log_tail(up.log_tail, self._now()))
                 stream.put(wire.Down(ack=wire.Ack(log_tail=up.log_tail.seq)))
@@ -345,6 +354,10 @@ class AgentService:
                 notice = parse_notice(up.notice)
                 if notice is not None:
                     await self._write(self._facts.notice, node, notice)
+
+    async def _add_report(self, report: Report | SlotUpdate, stream: _Stream) -> None:
+        await stream.admit_report()
+        self._reports.add((report, stream))
 
     def _settle(self, node: str, effect: str, result: ApplyResult) -> None:
         if not self._connections.resolve(node, effect, result):
@@ -405,7 +418,8 @@ async def _send(stream: _Stream) -> None:
 
 
 async def store_reports(
-    write: Callable[[list[Report]], Awaitable[Sequence[ReportResult]]], reports: list[tuple[Report, _Stream]]
+    write: Callable[[list[Report | SlotUpdate]], Awaitable[Sequence[ReportResult]]],
+    reports: list[tuple[Report | SlotUpdate, _Stream]],
 ) -> None:
     """Store reports in one write, then acknowledge each stream once.
 
@@ -418,7 +432,7 @@ async def store_reports(
     results = await results_or_errors(write, [report for report, _ in batch])
     for (report, stream), result in zip(batch, results, strict=True):
         stream.stored(report.seq, result)
-    for stream in dict.fromkeys(stream for _, stream in batch):
+    for stream in dict.fromkeys(stream for report, stream in batch if report.seq):
         stream.acknowledge()
 
 
@@ -466,7 +480,7 @@ class _Stream:
             self.failed = True
             self.put(StreamEnded(grpc.StatusCode.UNAVAILABLE, str(result)))
         else:
-            self._stored = seq
+            self._stored = seq or self._stored
             if result is not None:
                 self.deliver(result)
         self._done += 1

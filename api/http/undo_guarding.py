@@ -17,7 +17,7 @@ from rmctl.store.specs import generations, undo_guards
 from rmctl.store.specs.undo_guards import Guard, Member
 
 MAX_TIMEOUT_SECONDS = 366 * 86_400
-ONE_SHOT_FIELDS = ("restartedAt",)
+ONE_SHOT_FIELDS = ("restartedAt", "retriedAt", "rerunAt")
 """Spec fields that request a one-time action. An undo does not revert them."""
 
 

@@ -10,6 +10,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, find_jobs
 from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
+from rmctl.cli.client.restarts import restart_requests
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets
 from rmctl.cli.client.waiting import (
@@ -60,8 +61,10 @@ def start(context: typer.Context, names: Jobs) -> int:
     completed = [target for target, job in zip(targets, jobs, strict=True) if status(job).get("phase") == "completed"]
     advice = "" if completed else session.scope_commands("rmctl get {target} -w")
     code = print_changed(output_format, targets, jobs, "started", advice, unchanged=completed)
-    for target in () if output_format else completed:
-        print_info(session.scope_commands(f"{target} has completed; run it again with rmctl restart {target}"))
+    for target, job in () if output_format else zip(targets, jobs, strict=True):
+        if target in completed:
+            command = f"rmctl restart {target}{' --all' if spec(job).get('tasks') else ''}"
+            print_info(session.scope_commands(f"{target} has completed; run it again with {command}"))
     return code
 
 
@@ -78,7 +81,7 @@ def stop(
         changes["restartedAt"] = rfc3339(session.now())
     targets = find_jobs(session, names, manual=True)
     jobs = [patch(session, target, changes) for target in targets]
-    running = [(target, job) for target, job in zip(targets, jobs, strict=True) if status(job).get("node")]
+    running = [(target, job) for target, job in zip(targets, jobs, strict=True) if _has_process(job)]
     code = print_changed(output_format, targets, jobs, "stopped")
     if not output_format:
         for target, job in () if now else running:
@@ -87,11 +90,17 @@ def stop(
     return code
 
 
+def _has_process(job: Document) -> bool:
+    return bool(status(job).get("node") or (status(job).get("tasks") or {}).get("slots"))
+
+
 def _describe_remaining_process(session: Session, job: Document) -> str:
     """Describe what happens to a stopped job's process.
 
     A drain terminates the process, unless the job's migration is past the point of no return.
     """
+    if spec(job).get("tasks"):
+        return "lets its running tasks finish; --now stops and requeues them"
     node, migration = status(job)["node"], status(job).get("migration")
     try:
         move = fetch(session, Target(MIGRATION, str(migration))) if migration else {}
@@ -117,8 +126,14 @@ def restart(
     ],
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until they are ready again")] = True,
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = DEFAULT_TIMEOUT,
+    failed: Annotated[bool, typer.Option("--failed", help="restart only failed jobs and failed tasks")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", help="also discard the results of arrays, and run all their tasks again")
+    ] = False,
 ) -> int:
     """Restart bundles or jobs, including failed ones. For a cron job, start a run now.
+
+    An array needs --failed or --all.
 
     Exits 3 for a job that is running to completion, 7 on timeout, and 8 as soon as a resource is stalled.
     """
@@ -129,8 +144,13 @@ def restart(
     for target in targets:
         if target.kind.name not in RESTARTABLE:
             raise UsageError(f"{target}: only bundles, jobs and node services can be restarted")
-    restarted_at = rfc3339(session.now())
-    documents = [patch(session, target, {"restartedAt": restarted_at}) for target in targets]
+    requests = restart_requests(session, targets, failed=failed, everything=everything)
+    for target in (target for target in targets if target not in requests):
+        print_info(f"{target} has no failures, so nothing was restarted")
+    targets = list(requests)
+    if not targets:
+        return 0
+    documents = [patch(session, target, changes) for target, changes in requests.items()]
     cron_jobs = [target for target, document in zip(targets, documents, strict=True) if spec(document).get("schedule")]
     awaited = [target for target in targets if target not in cron_jobs]
     cron_documents = [document for document in documents if spec(document).get("schedule")]

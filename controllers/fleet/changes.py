@@ -16,6 +16,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.resource import Resource
+from rmctl.resources.values import changed
 from rmctl.store import queue, resources
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, preemption
 from rmctl.store.db.transaction import Tx
@@ -63,6 +64,17 @@ class Release:
             other = resources.by_uid(tx, released.inside)
             if isinstance(other, Reservation) and other.awaits_jobs:
                 queue.enqueue(tx, other.ref)
+
+
+@dataclass(frozen=True)
+class Prolong:
+    """Move an allocation's estimated end to a later time."""
+
+    allocation: Allocation
+    ends_at: float
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        ledger.prolong(tx, changed(self.allocation, ends_at=self.ends_at))
 
 
 @dataclass(frozen=True)

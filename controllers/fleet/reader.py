@@ -26,8 +26,9 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
+from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store import effects, nodes
+from rmctl.store import effects, nodes, tasks
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
@@ -64,6 +65,16 @@ class FleetReader(Reader):
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)
+
+    def task_counts(self, uid: str) -> TaskCounts:
+        return tasks.get_counts(self._tx, uid)
+
+    def task_slots(self, uid: str) -> Sequence[Slot]:
+        return tasks.list_slots(self._tx, uid)
+
+    def tasks(self, uid: str, state: TaskState, limit: int) -> Sequence[TaskRow]:
+        """Return the latest attempts of an array's first `limit` tasks in this state."""
+        return tasks.list_latest(self._tx, uid, state=state, limit=limit)
 
     def jobs_with_volumes_on(self, node: str) -> Sequence[Job]:
         """Return the jobs that have volumes on the node, including stopped jobs. This scans all jobs."""

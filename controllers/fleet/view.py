@@ -269,10 +269,10 @@ class Fleet:
             self.backlog(pool).unblock()
 
     def _update_backlog(self, job: Pending) -> None:
-        placed = job.status.node if isinstance(job, Job) else job.status.allocations
-        job_backlog = (
-            self.backlog(job.spec.pool) if job.status.phase == "pending" and not (job.deleting or placed) else None
+        is_queued = (
+            job.is_queued if isinstance(job, Job) else job.status.phase == "pending" and not job.status.allocations
         )
+        job_backlog = self.backlog(job.spec.pool) if is_queued and not job.deleting else None
         for backlog in list(self.backlogs.values()):
             if backlog is job_backlog:
                 backlog.put(job)

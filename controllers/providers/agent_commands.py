@@ -13,7 +13,6 @@ A PullImage request contains `image`. For a job, it also has `project`, `login` 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from signal import Signals
@@ -21,10 +20,13 @@ from typing import Literal
 
 from pydantic.alias_generators import to_camel
 
+from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.task_rows import TaskRow
 
 PLACEMENT_FIELDS = {
     "active",
@@ -47,6 +49,10 @@ PLACEMENT_FIELDS = {
     "placing_stopped",
     "history_generation",
     "image_digest",
+    "tasks",
+    "count",
+    "retried_at",
+    "rerun_at",
 }
 """Job spec fields that are omitted from a start request, so that changing them does not alter its fingerprint."""
 
@@ -121,10 +127,26 @@ class StartJob(StartRequest):
     @property
     def parameters(self) -> dict[str, str]:
         """The parameters as strings, with numbers and booleans formatted as JSON."""
-        return {
-            name: value if isinstance(value, str) else json.dumps(_whole(value))
-            for name, value in self.spec.parameters.items()
-        }
+        return {name: parameter_text(value) for name, value in self.spec.parameters.items()}
+
+
+@dataclass(frozen=True)
+class StartSlots:
+    """Start slots of an array. Each runs the job in `start`, whose instance fields are ignored."""
+
+    effect: str
+    fingerprint: str
+    start: StartJob
+    slots: tuple[SlotCommand, ...]
+
+
+@dataclass(frozen=True)
+class RunTasks:
+    """Give running slots their next batch, or stop them."""
+
+    effect: str
+    fingerprint: str
+    slots: tuple[SlotCommand, ...]
 
 
 @dataclass(frozen=True)
@@ -231,9 +253,23 @@ class ReadOutput:
     last_bytes: int | None = None
     timestamps: bool = False
     fingerprint: str = ""
+    task: TaskRow | None = None
+    """If set, only this attempt's part of a slot's output is read."""
 
 
-Command = StartJob | StartPrepared | StopJob | ForgetJob | ExecJob | Handover | WriteFiles | PullImage | ReadOutput
+Command = (
+    StartSlots
+    | RunTasks
+    | StartJob
+    | StartPrepared
+    | StopJob
+    | ForgetJob
+    | ExecJob
+    | Handover
+    | WriteFiles
+    | PullImage
+    | ReadOutput
+)
 
 
 def start_command(
@@ -282,7 +318,3 @@ def handover_command(effect: EffectRecord, message: Literal["pause", "apply", "r
     request = effect.request
     payload = "" if message == "resume" else request["payload"]
     return Handover(effect.id, effect.fingerprint, request["instance"], message, request["move"], payload)
-
-
-def _whole(value: float | bool) -> float | bool:
-    return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -14,6 +14,8 @@ from rmctl.controllers.node_loss import may_replace_lost_instance
 from rmctl.controllers.providers.agent_commands import (
     Command,
     File,
+    RunTasks,
+    StartSlots,
     handover_command,
     pull_command,
     start_command,
@@ -22,6 +24,7 @@ from rmctl.controllers.providers.agent_commands import (
     write_files_command,
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
+from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, instances_of, slot_commands
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
@@ -222,14 +225,19 @@ class AgentDriver:
     """Starts and stops jobs through agents, and observes them through the agent reports in the store."""
 
     provider = "agents"
-    creates = frozenset({START, PREPARE, BEGIN, PULL})
+    creates = frozenset({START, PREPARE, BEGIN, PULL, START_SLOTS})
     safe: Mapping[str, Safety] = MappingProxyType(
-        {**dict.fromkeys((START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE), "token"), PULL: "condition"}
+        {
+            **dict.fromkeys(
+                (START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE, START_SLOTS, RUN_TASKS), "token"
+            ),
+            PULL: "condition",
+        }
     )
     """Resending a command is safe.
 
-    An agent recognizes a duplicate by its effect id or migration number, and repeats its first response. It also skips
-    pulling an image that it already has.
+    An agent recognizes a duplicate by its effect id, migration number or batch number, and repeats its first response.
+    It also skips pulling an image that it already has.
     """
 
     def __init__(
@@ -252,6 +260,8 @@ class AgentDriver:
         """
         if effect.kind == PULL:
             return Absent()  # resending is harmless, and reports the progress
+        if effect.kind in (START_SLOTS, RUN_TASKS):
+            return self._observe_slots(effect, reader)
         instance = _instance(effect, reader)
         if (
             effect.kind in UNAPPLIED_STATES
@@ -281,6 +291,21 @@ class AgentDriver:
             return Unknown(f"{effect.target} is still starting the instance")
         return Absent()
 
+    def _observe_slots(self, effect: EffectRecord, reader: FleetReader) -> Observation:
+        """Slots ignore a repeated command, so it is resent unless all of them are known to have started."""
+        if effect.kind == START_SLOTS:
+            started = {instance.id for instance in reader.instances(uid=effect.uid) if instance.state != "starting"}
+            if started.issuperset(instances_of(effect)):
+                return Applied(effect.key)
+        if self._connections.is_in_flight(effect.target, effect.id):
+            return Unknown(f"{effect.target} has not responded yet")
+        if self._connections.connected(effect.target):
+            return Absent()
+        node = reader.find(Ref("node", effect.target))
+        if node is None:
+            return Rejected(f"{effect.target} was deleted", CANCELLED)
+        return Absent() if _is_abandoned(effect, node, reader) else Unknown(f"{effect.target} is not responding")
+
     def apply(self, effect: EffectRecord) -> ApplyResult:
         """Send one command and wait for the response. The node executes it only once, even if it is resent."""
         command = self._command(effect)
@@ -303,21 +328,10 @@ class AgentDriver:
     def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:
         try:
             match effect.kind:
-                case "StartJob" | "PrepareJob":
-                    secrets = self._secret_values(effect)
-                    if isinstance(secrets, Deferred):
-                        return secrets
-                    size = sum(len(value.encode()) for value in secrets.values())
-                    if size > MAX_SECRET_BYTES:
-                        return Rejected(SECRETS_TOO_LARGE.format(size=size), INVALID_SPEC)
-                    login_secret = (effect.request["spec"].get("container") or {}).get("login")
-                    login = self._login(effect, login_secret)
-                    if isinstance(login, Deferred):
-                        return login
-                    files = self._files(effect)
-                    if isinstance(files, Deferred | Rejected):
-                        return files
-                    return start_command(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE)
+                case "StartJob" | "PrepareJob" | "StartSlots":
+                    return self._start(effect)
+                case "RunTasks":
+                    return RunTasks(effect.id, effect.fingerprint, slot_commands(effect))
                 case "StartPreparedJob":
                     return start_prepared_command(effect)
                 case "StopJob":
@@ -342,6 +356,25 @@ class AgentDriver:
                     return Rejected(f"agents do not support the effect {other}", UNSUPPORTED)
         except (KeyError, ValueError) as error:
             return Rejected(f"invalid request: {error}", INVALID_SPEC)
+
+    def _start(self, effect: EffectRecord) -> Command | Deferred | Rejected:
+        secrets = self._secret_values(effect)
+        if isinstance(secrets, Deferred):
+            return secrets
+        size = sum(len(value.encode()) for value in secrets.values())
+        if size > MAX_SECRET_BYTES:
+            return Rejected(SECRETS_TOO_LARGE.format(size=size), INVALID_SPEC)
+        login_secret = (effect.request["spec"].get("container") or {}).get("login")
+        login = self._login(effect, login_secret)
+        if isinstance(login, Deferred):
+            return login
+        files = self._files(effect)
+        if isinstance(files, Deferred | Rejected):
+            return files
+        start = start_command(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE)
+        if effect.kind == START_SLOTS:
+            return StartSlots(effect.id, effect.fingerprint, start, slot_commands(effect))
+        return start
 
     def _files(self, effect: EffectRecord) -> tuple[File, ...] | Deferred | Rejected:
         files = files_of(
@@ -381,6 +414,8 @@ def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     """Set an Applied response's reference to the instance or image that the effect targets."""
     if effect.kind == PAUSE or not isinstance(response, Applied):
         return response
+    if effect.kind in (START_SLOTS, RUN_TASKS):
+        return Applied(effect.key)
     return Applied(effect.request["image" if effect.kind == PULL else "instance"], response.detail)
 
 
@@ -396,8 +431,8 @@ def _is_abandoned(effect: EffectRecord, node: Resource[Any, Any], reader: FleetR
     if node.status.phase != "lost":
         return node.status.phase in ENDED
     job = reader.find(effect.owner)
-    start = effect if effect.kind == START else None
-    runs = effect.kind in (START, BEGIN)
+    start = effect if effect.kind in (START, START_SLOTS) else None
+    runs = effect.kind in (START, BEGIN, START_SLOTS)
     waits = runs and isinstance(job, Job) and not may_replace_lost_instance(job.spec.on_disconnect, start)
     return not waits or node.status.given_up
 

@@ -8,10 +8,10 @@ from typing import Any, Protocol
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource, Status, Unchanged
-from rmctl.store import resources
+from rmctl.store import effects, resources
 from rmctl.store.db.transaction import Tx
 
 
@@ -64,6 +64,17 @@ class Label:
 
 
 @dataclass(frozen=True)
+class ForgetEffects:
+    """Delete the records of finished effects that the resource will never request again."""
+
+    records: tuple[EffectRecord, ...]
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        for record in self.records:
+            effects.forget(tx, record)
+
+
+@dataclass(frozen=True)
 class Facts:
     """The inputs to `decide` other than the resource and its view.
 
@@ -112,4 +123,4 @@ class Decision:
     remove: bool = False
     """Delete the resource because it is no longer needed."""
     postponed: bool = False
-    """True if the controller has not acted on the spec yet. The status and finalizers are then left unchanged."""
+    """If True, the status and finalizers are left unchanged, so the spec does not count as observed either."""

@@ -15,7 +15,16 @@ from rmctl.controllers.runtime.controller import Domain
 from rmctl.controllers.runtime.driver import EffectDriver, PostingDriver
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
-from rmctl.resources.records.effect import Absent, Applied, ApplyResult, EffectRecord, Observation, Rejected, Unknown
+from rmctl.resources.records.effect import (
+    ROUTINE_KINDS,
+    Absent,
+    Applied,
+    ApplyResult,
+    EffectRecord,
+    Observation,
+    Rejected,
+    Unknown,
+)
 from rmctl.resources.records.event import Event
 from rmctl.store import effects, events, pauses, resource_rows, resources
 from rmctl.store.db.transaction import Tx
@@ -27,6 +36,8 @@ from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.effect")
 OBSERVE_RETRY_SECONDS = 5.0
+ROUTINE_DELAY_SECONDS = 0.25
+"""How long the owner of an applied routine effect may wait for a reconcile that it needs anyway."""
 MAX_POSTED = 1000
 """The maximum number of in-flight commands per provider."""
 MAX_RESPONSE_SECONDS = 60.0
@@ -305,13 +316,14 @@ class EffectWorkers:
     def _receipt(self, tx: Tx, *, claim: EffectClaim, response: ApplyResult, recovered: bool) -> None:
         stored = effects.record_result(tx, claim, response)
         event = _event(stored, recovered=recovered)
+        is_routine = stored.kind in ROUTINE_KINDS and stored.state == "applied"
         if event is not None:
             events.add(tx, stored.owner, stored.uid, event)
-        elif stored.state == "applied":
+        elif stored.state == "applied" and not is_routine:
             events.add_new(
                 tx, stored.owner, stored.uid, Event("EffectApplied", f"{stored.description}: {stored.external_ref}")
             )
-        if resources.enqueue_by_uid(tx, stored.uid) and stored.final:
+        if resources.enqueue_by_uid(tx, stored.uid, ROUTINE_DELAY_SECONDS * is_routine) and stored.final:
             owner = resources.by_uid(tx, stored.uid)
             if owner is not None:
                 resources.remove_if_free(tx, owner)

@@ -77,7 +77,11 @@ class BundleSpec(Spec):
     update: UpdateRule = UpdateRule()
     """How a change is rolled out."""
     restarted_at: Timestamp | None = None
-    """Set by `rmctl restart`. A later time restarts all jobs except cron jobs."""
+    """Set by `rmctl restart`. A later time restarts all jobs except cron jobs and arrays."""
+    retried_at: Timestamp | None = None
+    """Set by `rmctl restart --failed`. A later time retries the failed jobs, and the failed tasks of arrays."""
+    rerun_at: Timestamp | None = None
+    """Set by `rmctl restart --all`. A later time discards the results of all arrays, and runs their tasks again."""
     delete_after_seconds: Annotated[Number, Field(ge=0, le=31_536_000)] | None = None
     """Delete the bundle this long after its last job has completed or failed permanently. If unset, the bundle is
     never deleted automatically."""

@@ -11,6 +11,7 @@ from rmctl.resources.kinds.bundle import Flag
 from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
@@ -82,6 +83,14 @@ class JobSpec(Work, Spec):
     """The entry's `runToCompletion`."""
     time_limit_seconds: TimeLimit | None = None
     """How long each attempt may run."""
+    tasks: Tasks | None = None
+    """The job's tasks, if it is an array."""
+    count: Annotated[Int, Field(ge=1, le=MAX_SLOTS)] | None = None
+    """For an array, the number of tasks that may run concurrently. If unset, as many run as fit."""
+    retried_at: Timestamp | None = None
+    """Set by `rmctl restart --failed`. A later time requeues an array's failed tasks."""
+    rerun_at: Timestamp | None = None
+    """Set by `rmctl restart --all`. A later time discards an array's results and runs all its tasks again."""
     images: tuple[Text, ...] = ()
     """The job's `image` and its template's `images`. The scheduler prefers nodes that already have them."""
     image_digest: Text | None = None
@@ -119,12 +128,13 @@ class JobSpec(Work, Spec):
     @property
     def runs_to_completion(self) -> bool:
         """Whether the job does finite work, so a running instance is allowed to finish."""
-        return self.run_to_completion or self.is_cron or self.time_limit_seconds is not None
+        return self.run_to_completion or self.is_cron or self.time_limit_seconds is not None or self.tasks is not None
 
     @property
     def needs_batch_agent(self) -> bool:
         """Whether the job uses a feature that only agents with the `batch` driver implement."""
-        return any(file.blob for file in self.files.values()) or self.time_limit_seconds is not None
+        has_blobs = any(file.blob for file in self.files.values())
+        return has_blobs or self.tasks is not None or self.time_limit_seconds is not None
 
     @property
     def max_run_seconds(self) -> float | None:
@@ -170,7 +180,7 @@ class LastExit(Frozen):
         )
 
 
-VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec", "TimeLimit"]
+VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec", "TasksFailed", "TimeLimit"]
 
 
 class Verdict(Frozen):
@@ -178,7 +188,8 @@ class Verdict(Frozen):
 
     reason: VerdictReason
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
-    an agent rejected its spec. `TimeLimit`: it ran longer than `timeLimitSeconds`."""
+    an agent rejected its spec. `TasksFailed`: it is an array with failed tasks. `TimeLimit`: it ran longer than
+    `timeLimitSeconds`."""
     message: str
     """A human-readable description of the failure."""
 
@@ -574,6 +585,8 @@ class JobStatus(Status):
     """What is preventing the job from running or stopping."""
     schedule: Clock | None = None
     """The state of the job's schedule. Set only for a cron job in the primary replica."""
+    tasks: TaskProgress | None = None
+    """The progress of the job's tasks. Set only for an array, which has no single node or instance."""
     extra: dict[str, Text] = Field(default_factory=dict)
     """Reserved; always empty."""
 
@@ -614,6 +627,14 @@ class Job(Resource[JobSpec, JobStatus]):
         """Return the blocker message recorded for this condition reason, or "" if there is none."""
         blocker = self.status.blocker
         return blocker.message if blocker is not None and blocker.reason == reason else ""
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the job belongs in its pool's backlog, because it has no node or needs more slots."""
+        status = self.status
+        return (status.phase == "pending" and not status.node) or (
+            status.tasks is not None and status.tasks.needs_slots
+        )
 
     @property
     def volume_node(self) -> str | None:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, GetJsonSchemaHandler, StrictInt, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, GetJsonSchemaHandler, model_validator
 from pydantic_core import CoreSchema
 
 from rmctl.resources.cron import Cron, TimeZone
@@ -14,6 +14,8 @@ from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_files import Files, ReloadSignal
+from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
@@ -35,12 +37,6 @@ PROBE_URL = re.compile(
     r"/.*|http://(localhost|127(\.[0-9]{1,3}){3}|\$\{node\.address\})(:([0-9]{1,5}|\$\{[^}]+\}))?(/.*)?", re.ASCII
 )
 """The URLs that an HTTP probe may request, which are restricted to the job's own node."""
-
-
-def _no_nul(value: str) -> str:
-    if "\0" in value:
-        raise ValueError("must not contain a null character")
-    return value
 
 
 def _label(value: str) -> str:
@@ -165,7 +161,6 @@ def _distinct(value: tuple[str, ...]) -> tuple[str, ...]:
     return value
 
 
-PlainText = Annotated[Text, AfterValidator(_no_nul)]
 JobName = Annotated[Text, AfterValidator(_label), Field(max_length=MAX_LABEL)]
 Command = Annotated[tuple[PlainText, ...], AfterValidator(_command)]
 Environment = Annotated[dict[Text, PlainText], AfterValidator(_environment)]
@@ -179,12 +174,6 @@ Vcpu = Annotated[Number, Field(gt=0, le=100_000), AfterValidator(_thousandths)]
 GpuPart = Annotated[Number, Field(gt=0, le=1), AfterValidator(_thousandths)]
 """A fraction of one GPU."""
 TimeLimit = Annotated[Number, Field(ge=1, le=MAX_TIME_LIMIT_SECONDS)]
-Parameter = PlainText | Bool | StrictInt | Number
-"""The value of a job parameter.
-
-It uses `StrictInt` rather than `Int` so that 2.0 stays a float, because parameters are passed to jobs as strings and
-are part of the run fingerprint.
-"""
 WorkingDir = Annotated[Text, AfterValidator(_within_job_directory)]
 OnFailure = Literal["preferSpare", "avoidSpare", "drop"]
 NOT_SUPPORTED = Field(json_schema_extra={"deprecated": True})
@@ -315,8 +304,8 @@ class PartialRequirements(Frozen):
     """What happens when the job fails or its node is lost. `avoidSpare` restarts it, using a hot spare only if no other
     node fits; `preferSpare` restarts it on a hot spare if possible; `drop` does not restart it."""
     essential: Bool | None = None
-    """Whether the bundle is marked as broken when this job fails permanently. Defaults to false for an entry whose
-    `count` is greater than 1."""
+    """Whether the bundle is marked as broken when this job fails permanently. Defaults to false for an array, and
+    for an entry whose `count` is greater than 1."""
     max_restarts_per_hour: Annotated[Int, Field(ge=0, le=1_000_000)] | None = None
     """The number of restarts allowed per hour. After one more failure, the job is not restarted again. Node losses
     count, but migrations, drains and reclaimed instances do not. Defaults to the pool's limit."""
@@ -424,12 +413,8 @@ class Work(Frozen):
 
     @model_validator(mode="after")
     def _parameters(self) -> Work:
-        seen: dict[str, str] = {}
-        for name in self.parameters:
-            upper = re.sub(r"[^A-Za-z0-9]", "_", name).upper()
-            if upper in seen:
-                raise InvalidField("parameters", f'"{seen[upper]}" and "{name}" both map to RM_PARAM_{upper}')
-            seen[upper] = name
+        if clash := name_clash(self.parameters):
+            raise InvalidField("parameters", clash)
         return self
 
     def secret_keys(self) -> Iterator[tuple[str, SecretKey]]:
@@ -481,8 +466,11 @@ class JobEntry(GivenWork):
     template: Text | None = None
     """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
     if one exists."""
-    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_JOBS_PER_BUNDLE)] = 1
-    """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on."""
+    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_SLOTS)] = 1
+    """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on; at most 64. With `tasks`, it
+    is the number of tasks that may run concurrently instead, and defaults to as many as fit."""
+    tasks: GivenTasks = None
+    """Makes the job an array, which runs its command once per task. A number is short for `{total: N}`."""
     node: JobName | None = None
     """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""
     co_locate_with: Names = ()
@@ -509,7 +497,11 @@ class JobEntry(GivenWork):
     def _rules(self) -> JobEntry:
         if self.single_use and not self.exclusive:
             raise InvalidField("singleUse", "requires exclusive: true")
-        if len(member_name(self.job_name, self.count)) > MAX_LABEL:
+        if self.job_count > MAX_JOBS_PER_BUNDLE:
+            raise InvalidField("count", f"must be <= {MAX_JOBS_PER_BUNDLE}, got {self.count}")
+        if self.tasks is not None and self.job_name in self.separate_from:
+            raise InvalidField("tasks", "cannot be combined with separateFrom for its own job; use exclusive: true")
+        if len(member_name(self.job_name, self.job_count)) > MAX_LABEL:
             longest = MAX_LABEL - len(member_name("", self.count))
             raise InvalidField("jobName", f"must be at most {longest} characters with count: {self.count}")
         if self.job_name in self.co_locate_with:
@@ -522,6 +514,11 @@ class JobEntry(GivenWork):
         return self
 
     @property
+    def job_count(self) -> int:
+        """The number of jobs per replica. An array is one job, whatever its `count`."""
+        return self.count if self.tasks is None else 1
+
+    @property
     def members(self) -> tuple[str, ...]:
         """The names of the entry's jobs."""
-        return tuple(member_name(self.job_name, member) for member in range(1, self.count + 1))
+        return tuple(member_name(self.job_name, member) for member in range(1, self.job_count + 1))

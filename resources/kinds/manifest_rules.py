@@ -17,10 +17,10 @@ from rmctl.resources.model import Finding
 from rmctl.resources.names import key_problem
 from rmctl.resources.records.images import is_reference
 from rmctl.resources.resource import Spec
-from rmctl.resources.substitution import NODE_ADDRESS, OWN_PORT, PARAMETER, RUN_TIME, reference_names
+from rmctl.resources.substitution import NODE_ADDRESS, OWN_PORT, PARAMETER, RUN_TIME, TASK_INDEX, reference_names
 from rmctl.resources.validation import FieldError
 
-KNOWN = (NODE_ADDRESS, OWN_PORT, RUN_TIME)
+KNOWN = (NODE_ADDRESS, OWN_PORT, RUN_TIME, TASK_INDEX)
 """References with a fixed name."""
 REPLACED = f"${{{PARAMETER}NAME}}, {', '.join(f'${{{name}}}' for name in KNOWN)}, {FORMS}"
 

@@ -65,7 +65,7 @@ class NodeServiceSpec(Spec):
         **REFUSED_FIELDS,
         "schedule": "a node service runs continuously; use a bundle for cron jobs",
         **dict.fromkeys(
-            ("runtocompletion", "timelimitseconds"),
+            ("runtocompletion", "tasks", "timelimitseconds"),
             "a node service runs continuously; use a bundle for jobs that run to completion",
         ),
         "count": "a node service runs exactly one job per node; remove the field",

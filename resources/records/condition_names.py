@@ -19,7 +19,7 @@ CONDITION_NAMES = frozenset(
     RunFailed RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling
     SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable
     Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
-    CatalogDegraded LookupFailed NoMatchingTypes
+    CatalogDegraded LookupFailed NoMatchingTypes TasksFailed
     Complete TimeLimit
     """.split()
 )

@@ -28,6 +28,8 @@ UNSUPPORTED = "UNSUPPORTED"
 """The driver or agent does not support the effect."""
 NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
 """Start errors caused by something that is missing on this node but may exist on others."""
+ROUTINE_KINDS = frozenset({"StartSlots", "RunTasks"})
+"""Effects that are too frequent for events. Their owner deletes each record once it has seen the outcome."""
 EFFECTS_FINALIZER = "rmctl/effects"
 """Delays the owner's deletion while any of its effects is pending or indeterminate."""
 

@@ -35,6 +35,7 @@ _listed = prepared(_list)
 _listed_on = prepared(_list.where(allocations.c.node == bindparam("n")), key=["node"])
 _insert = prepared(insert(allocations))
 _delete = prepared(delete(allocations).where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("u")))
+_prolong = prepared(update(allocations).where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("u")))
 _take = prepared(
     update(node_scalars)
     .where(
@@ -222,10 +223,19 @@ def release(tx: Tx, allocation_id: str) -> Allocation | None:
         if amount:
             tx.write(_release_amount, {"n": allocation.node, "r": resource, "a": amount})
     tx.write(_free_ports, {"i": allocation.id})
-    tx.write(_delete, {"i": allocation.id, "u": allocation.uid})
+    ALLOCATIONS.remove(tx, _delete, {"i": allocation.id, "u": allocation.uid}, allocation)
     _update_rollup(tx, allocation.pool, {r: (0, -a) for r, a in scalars(allocation) if a})
     tx.notify(Released(allocation, placement_log.log_release(tx, allocation.id)))
     return allocation
+
+
+def prolong(tx: Tx, allocation: Allocation) -> None:
+    """Store a later estimated end for an existing allocation. The caller has checked that no booking is in the way."""
+    values = {"i": allocation.id, "u": allocation.uid, "ends_at": allocation.ends_at}
+    ALLOCATIONS.put(tx, _prolong, values, allocation)
+    if allocation.devices:
+        windows.book_until(tx, allocation)
+    tx.notify(Reserved(allocation, placement_log.log_allocation(tx, allocation)))
 
 
 def check_vacant(tx: Tx, node: str) -> None:

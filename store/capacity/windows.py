@@ -117,6 +117,11 @@ def extend(tx: Tx, reservation: Allocation) -> tuple[Allocation, ...]:
     return tuple(replace(job, ends_at=reservation.ends_at) for job in jobs)
 
 
+def book_until(tx: Tx, allocation: Allocation) -> None:
+    """Make the allocation's device bookings end when the allocation does."""
+    tx.write(_book_until, {"a": allocation.id, "e": allocation.ends_at})
+
+
 def _covers(reservation: Allocation, jobs: Iterable[Allocation]) -> bool:
     """Return True if the reservation is large enough for all its jobs, in each resource and device that it holds."""
     needed: dict[str, int] = {}

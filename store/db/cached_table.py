@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any, Generic, TypeVar
@@ -40,6 +41,7 @@ class CachedTable(Generic[T]):
         assert table.name not in TABLES, f"{table.name} is already cached"
         self._name, self._key, self._parse, self.max_rows = table.name, key.name, parse, max_rows
         self._order, self._identity = attrgetter(*order_by), attrgetter(*table.primary_key.columns.keys())
+        self._ordered_by_key = set(order_by) <= set(table.primary_key.columns.keys())
         query = select(table).where(key == bindparam("key"), *where).order_by(*(table.c[name] for name in order_by))
         self._query = prepared(query, key=[key.name])
         TABLES[table.name], KEY_COLUMNS[table.name] = self, key.name
@@ -62,9 +64,26 @@ class CachedTable(Generic[T]):
         rows = self.peek(tx, key)
         tx.defer(statement, values, about)
         if rows is not None and len(rows) < self.max_rows:
-            identity = self._identity(row)
-            others = [other for other in rows if self._identity(other) != identity]
-            tx.cache.put_list(self._name, key, tuple(sorted((*others, row), key=self._order)))
+            others = self._without(rows, row)
+            position = bisect_left(others, self._order(row), key=self._order)
+            tx.cache.put_list(self._name, key, (*others[:position], row, *others[position:]))
+
+    def remove(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T) -> None:
+        """Run a statement that is guaranteed to delete `row`, and no other."""
+        key = statement.scope(values)[self._key]
+        rows = self.peek(tx, key)
+        tx.defer(statement, values)
+        if rows is not None:
+            tx.cache.put_list(self._name, key, self._without(rows, row))
+
+    def _without(self, rows: tuple[T, ...], row: T) -> tuple[T, ...]:
+        """Drop the row with the same primary key, if any. It is usually found by bisection."""
+        identity, position = self._identity(row), bisect_left(rows, self._order(row), key=self._order)
+        if position < len(rows) and self._identity(rows[position]) == identity:
+            return rows[:position] + rows[position + 1 :]
+        if self._ordered_by_key or identity not in map(self._identity, rows):
+            return rows
+        return tuple(other for other in rows if self._identity(other) != identity)
 
     def insert(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T) -> bool:
         """Run a statement that stores `row` unless its primary key exists. Returns True if it was inserted."""

@@ -70,6 +70,6 @@ def _entries(bundles: Iterable[Document]) -> Iterator[tuple[int, Document]]:
         entries, replicas = spec.get("jobs"), 1 if spec.get("resiliencePolicy") is None else 2
         for entry in entries if isinstance(entries, list) else ():
             fields = entry if isinstance(entry, dict) else {}
-            count = fields.get("count")
+            count = None if fields.get("tasks") else fields.get("count")
             is_valid = isinstance(count, int | float) and 1 <= count <= MAX_JOBS_PER_BUNDLE
             yield replicas * (int(fields["count"]) if is_valid else 1), fields

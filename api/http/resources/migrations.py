@@ -38,6 +38,8 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
         )
     if job.spec.node_service:
         raise conflict(job.ref, f"cannot be moved from {job.spec.node}: {job.belongs_to} runs one job per node")
+    if job.spec.tasks is not None:
+        raise conflict(job.ref, "cannot be moved: it is an array", hint="rmctl cordon NODE   # its tasks finish first")
     errors = _target_errors(tx, job, spec.target_node_id)
     if errors:
         raise invalid(errors, ref)

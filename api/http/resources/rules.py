@@ -37,6 +37,7 @@ VERBS_MANAGER = "rmctl-verbs"
 WRITABLE_JOB_FIELDS = frozenset(
     {("spec", "active"), ("spec", "restartedAt"), ("annotations", PAUSED), ("annotations",)}
 )
+WRITABLE_ARRAY_FIELDS = WRITABLE_JOB_FIELDS | {("spec", "retriedAt"), ("spec", "rerunAt")}
 MAX_USERS = 3
 """The maximum number of dependents named in a deletion error. The rest are only counted."""
 UNCONDITIONAL_WRITE_HINT = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
@@ -101,7 +102,10 @@ def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, afte
     owner = live.belongs_to if isinstance(live, Job) else f"bundle/{key.bundle}" if key else "its bundle"
     if live is None:
         return forbidden(ref, f"jobs can only be created by {owner}", hint="rmctl apply -f BUNDLE.yaml")
-    forbidden_paths = sorted(merge.changed(before, after) - WRITABLE_JOB_FIELDS)
+    is_array = isinstance(live, Job) and live.spec.tasks is not None
+    forbidden_paths = sorted(
+        merge.changed(before, after) - (WRITABLE_ARRAY_FIELDS if is_array else WRITABLE_JOB_FIELDS)
+    )
     if forbidden_paths:
         path = manifest_path(forbidden_paths[0])
         return forbidden(
@@ -110,6 +114,9 @@ def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, afte
             hint=f"rmctl edit {owner}",
         )
     restarted = ("spec", "restartedAt") in merge.changed(before, after) and after["spec"].get("active") is not False
+    if restarted and is_array:
+        name = job_display_name(ref.name)
+        return conflict(ref, "is an array, so a restart needs --failed or --all", hint=f"rmctl restart {name} --failed")
     return running_job_problem(live, "restart") if restarted and isinstance(live, Job) else None
 
 

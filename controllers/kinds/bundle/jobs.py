@@ -11,6 +11,7 @@ from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 
@@ -27,7 +28,14 @@ def desired_document(bundle: Bundle, document: Document, job: Job | None, *, bro
     """
     own = None if job is None else job.spec.restarted_at
     restarted = own if "schedule" in document else latest((own, bundle.spec.restarted_at))
-    return _with_bundle_fields(bundle, document, restarted, broken=broken)
+    return _with_bundle_fields(bundle, document, restarted, broken=broken) | _array_requests(bundle, document, job)
+
+
+def _array_requests(bundle: Bundle, document: Document, job: Job | None) -> Document:
+    """Return an array's latest `restart --failed` and `restart --all`, whether made for the bundle or for the job."""
+    specs = () if "tasks" not in document else (bundle.spec,) if job is None else (bundle.spec, job.spec)
+    times = {"retriedAt": latest(s.retried_at for s in specs), "rerunAt": latest(s.rerun_at for s in specs)}
+    return {field: rfc3339(at) for field, at in times.items() if at is not None}
 
 
 def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
@@ -58,6 +66,9 @@ def changes(
         names.add(name)
         job, document = jobs.get(name), documents[name]
         if job is not None and (job.deleting or _is_up_to_date(job, document, expected_job.labels)):
+            continue
+        if job is not None and change_problem(job.spec.tasks, expected_job.spec.tasks):
+            writes.append(Delete(job.ref))  # its entry was removed and added again since the last reconcile
             continue
         ref = Ref("job", name, bundle.project)
         writes.append(Apply(ref, document, labels=expected_job.labels, finalizers=(INSTANCE_FINALIZER,)))

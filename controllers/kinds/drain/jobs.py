@@ -77,6 +77,8 @@ def departed_job(observed: ObservedJob, node: str, previous: DrainedJob | None) 
 def _describe_departure(job: Job | None) -> str:
     if job is None:
         return "was deleted"
+    if job.spec.tasks is not None:
+        return "has no more tasks on the node"
     if job.status.node is not None:
         return f"moved to {job.status.node} without a migration"
     ready = conditions.find(job.status.conditions, "Ready")
@@ -117,6 +119,8 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
 
 
 def evicted_job(observed: ObservedJob) -> DrainedJob:
+    if observed.job is not None and observed.job.spec.tasks is not None:
+        return entry(observed, "terminated", "had its running tasks evicted when the drain timed out")
     dropped = observed.is_dropped_by_eviction
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"

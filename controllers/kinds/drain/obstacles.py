@@ -98,12 +98,15 @@ def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Pr
 
 
 def _has_yet_to_leave(observed: ObservedJob, job: Job, terms: DrainContext) -> bool:
-    if not observed.on_node or job.deleting or job.status.node != terms.spec.node or job.status.phase == "backoff":
+    is_here = observed.on_node and (job.status.node == terms.spec.node or job.spec.tasks is not None)
+    if not is_here or job.deleting or job.status.phase == "backoff":
         return False
     return observed.active_migration is None or not has_had_turn(observed.active_migration.status.phase)
 
 
 def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle | None:
+    if job.spec.tasks is not None:
+        return _unresponsive_node(terms) or _running_to_completion(terms, "has running tasks")
     verdict = check_disruption(observed, job, terms)
     if isinstance(verdict, Wait) and verdict.job.uid == job.uid and verdict.reason == "RunningToCompletion":
         return _unresponsive_node(terms) or _running_to_completion(terms)
@@ -135,10 +138,10 @@ def _unresponsive_node(terms: DrainContext) -> Obstacle | None:
     return Obstacle("NodeSilent", f"{node.name} {state}, or for {node_lost_command(node.name)}")
 
 
-def _running_to_completion(terms: DrainContext) -> Obstacle:
+def _running_to_completion(terms: DrainContext, state: str = "has not completed yet") -> Obstacle:
     if terms.timed_out:
-        return Obstacle("RunningToCompletion", "has not completed yet")
-    waiting = f"has not completed yet; waiting up to {format_duration(terms.timeout_seconds)}"
+        return Obstacle("RunningToCompletion", state)
+    waiting = f"{state}; waiting up to {format_duration(terms.timeout_seconds)}"
     return Obstacle("RunningToCompletion", f"{waiting}, then evicting it" if terms.forced else waiting)
 
 

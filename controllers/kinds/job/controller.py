@@ -23,6 +23,9 @@ from rmctl.controllers.kinds.job import (
     stopping,
     updates,
 )
+from rmctl.controllers.kinds.job.array import controller as array_controller
+from rmctl.controllers.kinds.job.array import view as array_view
+from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
 from rmctl.controllers.kinds.job.view import JobView, observe
@@ -32,7 +35,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.values import changed
-from rmctl.store import nodes
+from rmctl.store import nodes, tasks
 from rmctl.store.capacity import move_slots
 from rmctl.store.db.transaction import Tx
 
@@ -47,6 +50,8 @@ def _migrated_job(_tx: Tx, migration: Migration) -> list[Ref]:
 def _drop_rows(tx: Tx, job: Job) -> None:
     nodes.drop_instances(tx, job.uid)
     move_slots.free(tx, job.uid)
+    if job.spec.tasks is not None:
+        tasks.drop_array(tx, job.uid)
 
 
 class JobController:
@@ -60,10 +65,12 @@ class JobController:
     watches = (Watches(Migration, _migrated_job, on=("spec",)),)
     hooks = Hooks(removal=_drop_rows)
 
-    def observe(self, resource: Job, reader: FleetReader) -> JobView:
-        return observe(resource, reader)
+    def observe(self, resource: Job, reader: FleetReader) -> JobView | ArrayView:
+        return observe(resource, reader) if resource.spec.tasks is None else array_view.observe(resource, reader)
 
-    def decide(self, resource: Job, view: JobView, facts: Facts) -> Decision:
+    def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
+        if isinstance(view, ArrayView):
+            return array_controller.decide(resource, view, facts)
         builder = moves.advance(DecisionBuilder.of(resource, view, facts))
         if not resource.deleting and not moves.is_past_point_of_no_return(builder):
             for step in CHOOSE_INSTANCE:

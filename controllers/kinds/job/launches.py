@@ -48,6 +48,12 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     return _with_launches(builder, [*used, Launch(node=node)])
 
 
+def use_up(builder: DecisionBuilder, node: str, *, lost: bool) -> DecisionBuilder:
+    """Count a cloud instance towards the hourly limit, because it was of no use to the job."""
+    others = [launch for launch in builder.status.launches if launch.node != node]
+    return _with_launches(builder, [*others, Launch(node=node, used_up_at=builder.now, lost=lost)])
+
+
 def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
     """Forget the start rejections recorded for the node's machine image, now that the job is running on that image."""
     refusals = builder.status.refusals

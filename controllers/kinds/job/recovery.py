@@ -75,6 +75,14 @@ class InstanceEnd(NamedTuple):
     summary: str
 
 
+class RejectedStart(NamedTuple):
+    """The rejection of a slot, which has no effect of its own. The fields are those of an `EffectRecord`."""
+
+    target: str
+    code: str
+    error: str
+
+
 @dataclass(frozen=True)
 class Recovery:
     """The job's status after its instance has ended, and the events to record."""
@@ -139,7 +147,9 @@ def _without_streaks(status: JobStatus) -> JobStatus:
     return updated(status, consecutive_failures=0, consecutive_internal_errors=0)
 
 
-def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, machine_image: str = "") -> Recovery:
+def after_refusal(
+    job: Job, status: JobStatus, start: EffectRecord | RejectedStart, now: float, machine_image: str = ""
+) -> Recovery:
     """Handle a rejected start: fail the job if its spec is invalid, or retry elsewhere without counting a restart.
 
     `machine_image` is set if the node is a new cloud instance.
@@ -149,7 +159,7 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, 
         return Recovery(status)
     reason, event = start.error or start.code or "no reason given", rejection_event(start)
     if start.code == INVALID_SPEC:
-        recovery = _mark_failed(job, status, Verdict(reason="InvalidSpec", message=reason))
+        recovery = mark_failed(job, status, Verdict(reason="InvalidSpec", message=reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
     status = updated(
         status,
@@ -161,13 +171,13 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, 
     return Recovery(with_refusal(status, start, now, machine_image), (event,), start.target)
 
 
-def rejection_event(start: EffectRecord) -> Event:
+def rejection_event(start: EffectRecord | RejectedStart) -> Event:
     reason = start.error or start.code or "no reason given"
     message = f"{start.target}: {start.code}: {reason}" if start.code else f"{start.target}: {reason}"
     return Event("JobRejected", message, "Warning", {"node": start.target, "code": start.code or ""})
 
 
-def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_image: str) -> JobStatus:
+def with_refusal(status: JobStatus, start: EffectRecord | RejectedStart, now: float, machine_image: str) -> JobStatus:
     """Add a rejected start to `status.refusals` if the node lacks something that the job needs.
 
     A missing container engine is already visible in the node's labels. It is therefore recorded only for a new cloud
@@ -192,10 +202,10 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
     spec, rule = job.spec, RULES[end.exit.cause]
     if end.exit.cause == "timeLimit" and spec.active:
-        return _mark_failed(job, status, Verdict(reason="TimeLimit", message=end.exit.reason or end.summary))
+        return mark_failed(job, status, Verdict(reason="TimeLimit", message=end.exit.reason or end.summary))
     is_exempt = rule.always_restarts_services and not spec.runs_to_completion
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
-        return _mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
+        return mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
         status = _increment(status, rule.counter)
     if not spec.active or spec.placing_stopped or not (rule.limited or rule.backoff):
@@ -206,7 +216,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     allowed = restart_limit(spec, pool) or 0
     restarts = recent_restarts(status, now)
     if len(restarts) >= allowed and not spec.node_service:
-        return _mark_failed(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
+        return mark_failed(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
     spacing = _backoff_seconds(status.consecutive_failures)
     due = now + spacing
     if not rule.backoff and not status.consecutive_failures:  # delay only after a recent restart
@@ -223,7 +233,7 @@ def _increment(status: JobStatus, counter: Counter) -> JobStatus:
     return updated(status, restarts=counts.model_copy(update={counter: getattr(counts, counter) + 1}))
 
 
-def _mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
+def mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
     """Mark the job as failed. If an essential job hit its restart limit, the bundle emits the event instead."""
     dropped = updated(
         status,

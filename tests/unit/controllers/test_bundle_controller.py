@@ -131,7 +131,7 @@ def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_pla
     }
     message = CEILING.partition(": ")[2]
     assert stage.condition_tuple() == ("False", "Broken", f"is broken because ch/primary/web failed: {message}")
-    advice = "Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`"
+    advice = "Fix the cause, then run `rmctl restart bundle/ch --failed`"
     assert stage.condition_tuple("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
     assert stage.condition_tuple("Available") == ("True", "BackupRunning", "the backup replica is running")
 

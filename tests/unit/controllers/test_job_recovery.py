@@ -110,7 +110,7 @@ def test_job_fails_permanently_when_it_exceeds_the_restart_limit() -> None:
     assert env.condition_tuple("Stalled") == (
         "True",
         "RestartCeiling",
-        f"{message}. Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`",
+        f"{message}. Fix the cause, then run `rmctl restart bundle/ch --failed`",
     )
     assert [e.type for e in decision.events] == ["JobUpdated"]
 

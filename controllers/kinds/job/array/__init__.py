@@ -1,0 +1,1 @@
+"""Reconciles arrays: jobs that run many tasks in slots."""

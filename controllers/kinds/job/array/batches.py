@@ -1,0 +1,131 @@
+"""Gives an array's idle slots their next batch of tasks, and closes the slots that will not get one."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from rmctl.controllers import placement_requests
+from rmctl.controllers.fleet.changes import Prolong
+from rmctl.controllers.instance_description import GPU
+from rmctl.controllers.kinds.job import addresses
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS
+from rmctl.controllers.providers.slot_commands import SlotCommand
+from rmctl.placement import NodeView
+from rmctl.resources.kinds.job_parameters import parameter_text
+from rmctl.resources.records.machine import are_planned
+from rmctl.resources.records.task_report import Task, TaskBatch
+from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Attempt, Slot
+
+BATCH_SECONDS = 1.0
+"""The amount of work in a full batch."""
+MIN_BATCH_SECONDS = 0.1
+"""The last tasks are spread over all slots, but not in batches that take less time than their round trip."""
+MAX_BYTES_PER_RECONCILE = 512 * 1024
+"""Bounds both the transaction and the commands. Each task counts as `TASK_BYTES` plus the size of its parameters."""
+TASK_BYTES = 256
+CONNECT_POLL_SECONDS = 1.0
+
+
+class Dispenser:
+    """Hands out pending tasks, requeued ones first, until this reconcile has done its share of the work."""
+
+    def __init__(self, array: ArrayState) -> None:
+        self._array = array
+        self._requeued = deque(array.view.requeued)
+        self._bytes = 0
+
+    def take(self, slot: Slot, size: int) -> tuple[Slot, TaskBatch] | None:
+        """Assign up to `size` tasks to the slot. Returns None, and requeues the job, if none is available yet."""
+        array, counts = self._array, self._array.ledger.counts
+        attempts: list[Attempt] = []
+        tasks: list[Task] = []
+        requeued, issued = counts.requeued, counts.issued
+        while len(tasks) < size and self._bytes < MAX_BYTES_PER_RECONCILE:
+            if self._requeued:
+                attempt, requeued = Attempt(*self._requeued.popleft()[:3]), requeued - 1
+            elif not requeued and issued < array.tasks.size:
+                attempt, issued = Attempt(array.tasks.first + issued, 1), issued + 1
+            else:
+                break
+            values = array.tasks.parameters_of(attempt.task)
+            parameters = {name: parameter_text(value) for name, value in values.items()}
+            self._bytes += TASK_BYTES + sum(len(name) + len(text) for name, text in parameters.items())
+            attempts.append(attempt)
+            tasks.append(Task(attempt.task, attempt.attempt, parameters))
+        if not tasks:
+            array.requeue()
+            return None
+        slot = array.ledger.assign(slot, attempts, fresh=issued - counts.issued)
+        return slot, TaskBatch(slot.batch, tuple(tasks), send_outputs=counts.failed < MAX_STORED_OUTPUTS)
+
+
+def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
+    """Send each idle slot its next batch, or close it so that its capacity goes back to the pool."""
+    view = array.view.job
+    idle = [slot for slot in array.slots.values() if slot.state == "open" and not slot.attempts]
+    if not idle:
+        return
+    active = sum(slot.state in ("placed", "open") for slot in array.slots.values())
+    fair_share = math.ceil(array.pending / active)
+    prolonged = []
+    for slot in (slot for slot in idle if view.node(slot.node).connected):
+        if active > array.max_slots or not array.pending or _must_close(array, slot):
+            active -= 1
+            closing = slot._replace(state="closing", batch=slot.batch + 1)
+            array.send(closing, SlotCommand(slot.instance, TaskBatch(closing.batch, last=True)))
+        elif taken := dispenser.take(slot, _batch_size(slot, fair_share)):
+            array.send(taken[0], SlotCommand(slot.instance, taken[1]))
+            prolonged += _prolonged(array, slot)
+    array.builder = array.builder.adding(claims=prolonged)
+
+
+def _must_close(array: ArrayState, slot: Slot) -> bool:
+    node = array.view.job.fleet.node(slot.node)
+    return not array.may_assign or slot.version != array.version or node is None or bool(node.no_schedule)
+
+
+def _batch_size(slot: Slot, fair_share: int) -> int:
+    if slot.task_seconds is None:
+        return 1
+    tasks_per_second = 1 / max(slot.task_seconds, 1e-6)
+    size = min(BATCH_SECONDS * tasks_per_second, max(fair_share, MIN_BATCH_SECONDS * tasks_per_second))
+    return max(min(int(size), MAX_BATCH_TASKS), 1)
+
+
+def _prolonged(array: ArrayState, slot: Slot) -> list[Prolong]:
+    """Move the estimated end of a slot with a time limit, so that it covers the next batch."""
+    claim = array.allocations[slot.instance]
+    end = placement_requests.estimated_end(array.job.spec, array.builder.now)
+    return [Prolong(claim, end)] if end is not None and claim.end_is_estimate and end != claim.ends_at else []
+
+
+def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
+    """Start each placed slot whose node is ready, with a single task until the duration of tasks is known."""
+    placed = [slot for slot in array.slots.values() if slot.state == "placed"]
+    builder, spec = array.builder, array.job.spec
+    if not placed or not array.may_assign or addresses.describe_missing(builder):
+        return
+    if spec.start_date_time is not None and builder.now < spec.start_date_time:
+        array.builder = builder.requeue_at(spec.start_date_time)
+        return
+    for slot in placed:
+        node = builder.view.fleet.node(slot.node)
+        devices = tuple(booking.device for booking in array.allocations[slot.instance].devices)
+        if node is None or not node.booted or are_planned(devices):
+            continue  # the node enqueues the job once it has booted
+        if slot.node in builder.view.unheard:
+            array.requeue(CONNECT_POLL_SECONDS)
+        elif taken := dispenser.take(slot, 1):
+            command = SlotCommand(slot.instance, taken[1], devices=devices, gpu_index=_gpu_index(node, devices))
+            array.send(taken[0]._replace(fenced=spec.on_disconnect == "stop"), command, starts=True)
+
+
+def _gpu_index(node: NodeView, devices: tuple[str, ...]) -> int | None:
+    """Return the index on its node of the first GPU among these devices."""
+    board = node.board
+    if board is None:
+        return None
+    indexes = (board.ids.index(device) for device in devices if device in board.ids)
+    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)

@@ -1,0 +1,84 @@
+"""Decides one reconcile of an array."""
+
+from __future__ import annotations
+
+import math
+
+from rmctl.controllers.kinds.job.array import batches, endings, placing, report
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.array.view import ArrayView, is_new
+from rmctl.controllers.kinds.job.recovery import with_new_run, without_failures
+from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.task_ledger import DropTasks
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.model import updated
+from rmctl.resources.values import changed
+
+DROPPED_TASKS_PER_RECONCILE = 10_000
+
+
+def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
+    """End, refill and place slots. Results are not handled here: they are stored as the agents report them.
+
+    A reconcile that changes only the totals leaves the status alone, unless it is a second old.
+    """
+    array = ArrayState(job, view, facts)
+    follow_spec(array)
+    endings.end_lost_slots(array)
+    endings.settle_effects(array)
+    endings.interrupt_slots(array)
+    endings.release_slots(array)
+    discard_results(array)
+    retry_failed_tasks(array)
+    dispenser = batches.Dispenser(array)
+    batches.refill_slots(array, dispenser)
+    placing.place_slots(array)
+    batches.start_slots(array, dispenser)
+    report.report(array)
+    write_at = report.next_write_at(array)
+    builder = array.builder.adding(changes=array.ledger.changes(), effects=array.effects())
+    decision = builder.requeue_at(None if write_at == math.inf else write_at).decision()
+    return changed(decision, postponed=write_at is not None)
+
+
+def follow_spec(array: ArrayState) -> None:
+    """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
+    job, status = array.job, array.builder.status
+    if array.builder.outdated:
+        status = updated(with_new_run(job, status), run_generation=job.generation)
+    elif job.spec.history_generation > status.history_generation:
+        status = without_failures(job, status)
+    if status.phase == "completed" or (status.verdict is not None and status.verdict.reason == "TasksFailed"):
+        status = updated(status, phase="pending", verdict=None, terminal=None)  # both follow from the totals
+    array.builder = changed(array.builder, status=updated(status, restarted_at=job.spec.restarted_at))
+
+
+def discard_results(array: ArrayState) -> None:
+    """Delete the rows of an array that is being deleted or rerun, a part at a time, once it has no slots."""
+    if not array.is_discarding or array.slots or array.has_released:
+        return
+    if issued := array.ledger.counts.issued:
+        drop = DropTasks(array.tasks.first + max(issued - DROPPED_TASKS_PER_RECONCILE, 0))
+        array.builder = array.builder.adding(changes=(drop,))
+        array.requeue()
+    else:
+        array.progress = updated(array.progress, rerun_at=array.job.spec.rerun_at)
+        _forget_failures(array)
+
+
+def retry_failed_tasks(array: ArrayState) -> None:
+    """Requeue the failed tasks after `rmctl restart --failed`, a part at a time."""
+    retried_at = array.job.spec.retried_at
+    if array.is_discarding or not is_new(retried_at, array.progress.retried_at):
+        return
+    array.ledger.retry(array.view.failed)
+    _forget_failures(array)
+    if len(array.view.failed) == array.view.counts.failed:
+        array.progress = updated(array.progress, retried_at=retried_at)
+    if array.view.failed:
+        array.requeue()
+
+
+def _forget_failures(array: ArrayState) -> None:
+    status = updated(without_failures(array.job, array.builder.status), next_start_at=None)
+    array.builder = changed(array.builder, status=status)

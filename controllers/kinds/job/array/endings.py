@@ -1,0 +1,170 @@
+"""Ends an array's slots: those that never started, were lost, must be interrupted, or have exited."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from rmctl.controllers.fleet.changes import Release
+from rmctl.controllers.kinds.job import launches, recovery
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
+from rmctl.controllers.kinds.job.decision import is_draining_node
+from rmctl.controllers.kinds.job.instances import is_lost_with_node
+from rmctl.controllers.kinds.job.leaving import KILL_GRACE_SECONDS
+from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS, RejectedStart
+from rmctl.controllers.messages import counted
+from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, slot_number
+from rmctl.controllers.runtime.decision import ForgetEffects
+from rmctl.resources.records.effect import CANCELLED, STOPPED_FIRST, EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.task_rows import Slot, SlotState
+from rmctl.resources.values import changed
+
+RETRY_SECONDS = RESTART_BACKOFF_SECONDS[0]
+NEVER_RAN = "SLOT_FAILED"
+"""The rejection code for a slot that exited unprompted before it had run a task."""
+
+
+def end_lost_slots(array: ArrayState) -> None:
+    """End the slots on lost nodes, as far as `onDisconnect` allows. Their open attempts may or may not have run."""
+    view, spec = array.view.job, array.job.spec
+    nodes = (view.node(name) for name in {slot.node for slot in array.slots.values()})
+    away = {node.name: node for node in nodes if not node.connected}
+    lost: Counter[str] = Counter()
+    for slot in [slot for slot in array.slots.values() if slot.node in away] if away else ():
+        node = away[slot.node]
+        is_fenced = node.lost and slot.fenced and spec.on_disconnect == "stop"
+        if slot.state not in ("placed", "ended") and (is_fenced or is_lost_with_node(node, spec, None)):
+            is_evicted = slot.node in view.evicting or slot.node in view.interrupted
+            ended = array.ledger.abandon(slot, "evicted" if is_evicted else "nodeLost", f"lost with {slot.node}")
+            array.put(ended._replace(state="ended"))
+            lost[slot.node] += 1
+    for name, number in sorted(lost.items()):
+        event = Event("JobUpdated", f"lost {counted(number, 'slot')} with {name}", "Warning")
+        array.builder = array.builder.adding(events=(event,))
+        _charge_launch(array, name, lost=True)
+
+
+def settle_effects(array: ArrayState) -> None:
+    """Act on each finished command and delete its record, and cancel the commands that are no longer needed."""
+    settled, cancel = [], []
+    for effect in array.view.effects:
+        known = (array.slots.get(slot_number(instance)) for instance in instances_of(effect))
+        slots = [slot for slot in known if slot is not None and slot.state != "ended"]
+        unreported = [slot for slot in slots if slot.number not in array.reported]
+        if not effect.final:
+            is_obsolete = effect.kind == START_SLOTS and any(_is_unwanted(array, slot) for slot in unreported)
+            if (is_obsolete or not slots) and not effect.cancelled:
+                cancel.append(effect.key)
+            continue
+        if effect.kind == START_SLOTS:
+            for slot in unreported:
+                _end_unstarted(array, slot, effect)
+        elif effect.state == "rejected" and slots:
+            retry_at = (effect.completed_at or effect.created_at) + RETRY_SECONDS
+            if array.builder.now < retry_at:
+                array.builder = array.builder.requeue_at(retry_at)
+                continue
+            for slot in slots:  # its exit reveals whether it had received the batch
+                _stop(array, slot, "stopping")
+        settled.append(effect)
+    array.builder = array.builder.adding(cancel=cancel, changes=(ForgetEffects(tuple(settled)),) if settled else ())
+
+
+def _is_unwanted(array: ArrayState, slot: Slot) -> bool:
+    is_current = slot.state == "open" and slot.version == array.version
+    return not (is_current and array.may_assign) or is_draining_node(array.builder, slot.node)
+
+
+def _end_unstarted(array: ArrayState, slot: Slot, start: EffectRecord) -> None:
+    """End a slot whose start command has finished, but which its agent has not reported."""
+    ledger = array.ledger
+    if start.state == "applied":
+        slot = ledger.abandon(slot, "shimLost", f"{slot.node} has no record of the slot that it started")
+    elif start.code != CANCELLED:
+        slot = ledger.take_back(slot)._replace(rejection=start.code or NEVER_RAN, reason=start.error or "")
+    else:
+        slot = ledger.abandon(slot, "stopped", "its start was cancelled") if start.attempts else ledger.take_back(slot)
+    array.put(slot._replace(state="ended"))
+
+
+def interrupt_slots(array: ArrayState) -> None:
+    """Stop the slots that may not finish their current task."""
+    job, now, evicting = array.job, array.builder.now, array.view.job.evicting
+    stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
+    reservation_ends = {claim.id: claim.reserved_until for claim in array.allocations.values() if claim.inside}
+    if not (stop_now or array.is_discarding or evicting or reservation_ends):
+        return
+    for slot in list(array.slots.values()):
+        evicted_at = evicting.get(slot.node, reservation_ends.get(slot.instance))
+        is_evicted = evicted_at is not None and (slot.node in evicting or evicted_at <= now)
+        kill_at = evicting[slot.node] + KILL_GRACE_SECONDS if slot.node in evicting else None
+        if slot.state in ("open", "closing") and (is_evicted or stop_now or array.is_discarding):
+            _stop(array, slot, "evicting" if is_evicted else "stopping")
+        elif slot.state in ("stopping", "evicting") and kill_at is not None and kill_at <= now:
+            _stop(array, slot, "killing")
+        if array.slots[slot.number].state not in ("killing", "ended", "placed"):
+            array.builder = array.builder.requeue_at(kill_at if is_evicted else evicted_at)
+
+
+def _stop(array: ArrayState, slot: Slot, state: SlotState) -> None:
+    array.send(slot._replace(state=state), SlotCommand(slot.instance, kill=state == "killing"))
+
+
+def release_slots(array: ArrayState) -> None:
+    """Free the capacity of the slots that have ended, and of those that will not be started after all."""
+    done = [
+        slot
+        for slot in array.slots.values()
+        if slot.state == "ended" or (slot.state == "placed" and _will_not_start(array, slot))
+    ]
+    if not done:
+        return
+    del done[MAX_SLOTS_PER_RECONCILE:]
+    failed = {slot.node: slot for slot in done if slot.version == array.version and _could_not_run(slot)}
+    for slot in failed.values():
+        _avoid_node(array, slot)
+    for slot in done:
+        del array.slots[slot.number]
+        array.ledger.remove(slot)
+    array.builder = array.builder.adding(claims=[Release(slot.instance) for slot in done])
+    array.has_released = True
+    array.requeue()
+
+
+def _will_not_start(array: ArrayState, slot: Slot) -> bool:
+    builder, claim, node = array.builder, array.allocations.get(slot.instance), array.view.job.node(slot.node)
+    if claim is None or slot.version != array.version or not (array.may_assign and array.pending):
+        return True
+    return (
+        len(array.slots) > array.max_slots
+        or array.job.spec.placing_stopped
+        or bool(node.failed_machine)
+        or node.silent
+        or is_draining_node(builder, slot.node)
+        or claim.must_vacate(builder.now)
+        or launches.has_reported_devices(builder, claim)
+    )
+
+
+def _could_not_run(slot: Slot) -> bool:
+    if slot.rejection:
+        return slot.rejection != STOPPED_FIRST
+    return bool(slot.reason) and slot.task_seconds is None
+
+
+def _avoid_node(array: ArrayState, slot: Slot) -> None:
+    """Treat the slot's failure as a rejected start, which delays the next slot or fails the job."""
+    builder = array.builder
+    start = RejectedStart(slot.node, slot.rejection or NEVER_RAN, slot.reason)
+    image = builder.view.image_of_new_instance(slot.node, builder.now)
+    result = recovery.after_refusal(array.job, builder.status, start, builder.now, image)
+    array.builder = changed(builder, status=result.status).adding(events=result.events)
+    _charge_launch(array, slot.node, lost=False)
+
+
+def _charge_launch(array: ArrayState, node: str, *, lost: bool) -> None:
+    """Count a cloud instance against `machinesPerJobPerHour`, unless it has run one of the array's tasks."""
+    has_run = any(slot.node == node and slot.task_seconds is not None for slot in array.slots.values())
+    if array.view.job.node(node).instance is not None and not has_run:
+        array.builder = launches.use_up(array.builder, node, lost=lost)

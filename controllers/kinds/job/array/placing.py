@@ -1,0 +1,126 @@
+"""Places an array's slots, each as one more allocation of the job."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
+from rmctl.controllers.fleet.view import claim_of, node_of
+from rmctl.controllers.kinds.job import launches, placement
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.placer import claim_for, placement_request
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.task_rows import Slot, slot_instance
+from rmctl.resources.values import changed
+
+HAS_SLOT = "it is already running one of the array's exclusive tasks"
+
+
+def place_slots(array: ArrayState) -> None:
+    """Place as many slots as there are pending tasks, up to `count`.
+
+    Capacity that this reconcile has released is left alone, so that the backlog can offer it to the jobs ahead.
+    """
+    slots = array.slots.values()
+    wanted = min(array.max_slots - len(slots), array.pending - sum(slot.state == "placed" for slot in slots))
+    if wanted <= 0 or array.is_discarding:
+        return
+    array.needs_slots = _may_place(array)
+    if array.has_released:
+        return
+    before = len(slots)
+    if not any(slot.version == array.version for slot in slots):
+        _place_first(array)
+        if len(slots) == before:
+            return
+    limit = min(wanted, MAX_SLOTS_PER_RECONCILE)
+    if array.needs_slots and not array.builder.facts.conflicts:
+        _place_more(array, limit - (len(slots) - before))
+    added = len(slots) - before
+    array.needs_slots = array.needs_slots and added < wanted
+    if array.needs_slots:
+        has_more = added == limit or array.builder.facts.conflicts
+        array.requeue(0.0 if has_more else placement.retry_seconds(array.view.job.waiting_jobs))
+    array.builder = array.builder.requeue_at(_backoff_end(array))
+
+
+def _may_place(array: ArrayState) -> bool:
+    is_blocked = array.job.spec.placing_stopped or array.view.job.pool is None or _backoff_end(array) is not None
+    return array.may_assign and not is_blocked
+
+
+def _backoff_end(array: ArrayState) -> float | None:
+    at = array.builder.status.next_start_at
+    return at if at is not None and at > array.builder.now else None
+
+
+def _place_first(array: ArrayState) -> None:
+    """Schedule the first slot of the current spec like a plain job, which also explains why it has to wait."""
+    before = array.builder
+    attempt = before.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
+    result = placement.reconcile_unplaced(attempt)
+    array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved
+    if result.reserved and array.view.job.outranked:
+        array.builder = before.adding(changes=(AwaitOffer(array.job.spec.pool),))
+        array.requeue(placement.RETRY_SECONDS)
+        return
+    array.builder = changed(result, effects=before.effects).requeue_at(before.next_reconcile)
+    for allocation in result.reserved:
+        _add_slot(array, allocation)
+
+
+def _place_more(array: ArrayState, limit: int) -> None:
+    """Place further slots, without an event or an explanation for each."""
+    builder, job, view = launches.charge(array.builder), array.job, array.view.job
+    assert view.pool is not None
+    if limit <= 0:
+        return
+    provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
+    claims: list[Reserve] = []
+    machines = [change for change in builder.changes if isinstance(change, AddNode)]
+    launched = len(machines)
+    with ExitStack() as tentative:
+        for change in machines:
+            tentative.enter_context(view.fleet.with_node(node_of(change.machine)))
+            provisioner = provisioner.after(change.machine)
+        for allocation in builder.reserved:
+            _hold(builder, allocation, tentative)
+        request = placement_request(job, builder.status, view, view.fleet, builder.facts.excluded, now=builder.now)
+        for _ in range(limit):
+            if job.spec.exclusive:
+                occupied = dict.fromkeys(view.fleet.nodes_of(request.owner), HAS_SLOT)
+                chances = request.second_chance - occupied.keys()
+                request = changed(request, excluded={**request.excluded, **occupied}, second_chance=chances)
+            number = array.ledger.counts.last_slot + 1
+            identity, seed = launches.identity(builder, number), builder.facts.seed + number
+            _, _, placed, machine = provisioner.assign(request, view.fleet, identity, seed=seed)
+            if placed is None:
+                break
+            if view.outranked:
+                builder = builder.adding(changes=(AwaitOffer(job.spec.pool),))
+                break
+            if machine is not None:
+                machines.append(AddNode(machine))
+                tentative.enter_context(view.fleet.with_node(node_of(machine)))
+                provisioner = provisioner.after(machine)
+            allocation = claim_for(builder, placed, slot_instance(job.uid, job.generation, number))
+            claims.append(Reserve(allocation, request.labels))
+            _hold(builder, allocation, tentative)
+            _add_slot(array, allocation)
+    array.builder = builder.adding(changes=machines[launched:], claims=claims)
+    array.builder = array.builder.with_status(next_start_at=None, **NO_EXCLUSION)
+
+
+def _hold(builder: DecisionBuilder, allocation: Allocation, tentative: ExitStack) -> None:
+    """Make the allocation visible to the placer until `tentative` is closed."""
+    builder.view.fleet.put_claim(claim_of(allocation))
+    tentative.callback(builder.view.fleet.drop_claim, allocation.id)
+
+
+def _add_slot(array: ArrayState, allocation: Allocation) -> None:
+    job = array.job
+    array.allocations[allocation.id] = allocation
+    array.put(Slot(job.uid, array.ledger.counts.last_slot + 1, job.generation, allocation.node, version=array.version))

@@ -1,0 +1,150 @@
+"""Sets an array's phase, conditions and totals."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job import addresses, launches, stopping
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.idle import decide_if_idle
+from rmctl.controllers.kinds.job.recovery import mark_failed
+from rmctl.controllers.messages import counted, node_lost_command
+from rmctl.controllers.providers.slot_commands import START_SLOTS
+from rmctl.resources import deletion
+from rmctl.resources.conditions import COMPLETED, Condition, condition
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import JobStatus, Phase, Verdict
+from rmctl.resources.model import updated
+from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
+
+STATUS_INTERVAL_SECONDS = 1.0
+
+
+def report(array: ArrayState) -> None:
+    stored, builder = array.job.status, array.builder.without_instance().with_status(attempt=0)
+    if array.job.deleting:
+        builder = _deleting(array, builder)
+    elif array.slots:
+        builder = _with_slots(array, builder)
+    elif not array.pending and not array.is_discarding:
+        builder = _finished(array, builder)
+    elif not array.is_explained:
+        waiting = condition("Ready", False, "Starting", "is waiting for a node")
+        builder = decide_if_idle(builder) or builder.with_status(phase="pending").report(waiting)
+    is_active = builder.status.phase in ("pending", "starting", "running")
+    counts = array.ledger.counts
+    progress = updated(
+        array.progress,
+        total=array.tasks.size,
+        completed=counts.completed,
+        failed=counts.failed,
+        running=counts.running,
+        pending=array.pending,
+        slots=len(array.slots),
+        needs_slots=array.needs_slots and builder.status.verdict is None,
+    )
+    array.builder = builder.with_status(
+        tasks=progress if progress == stored.tasks else updated(progress, updated_at=builder.now),
+        waiting_since=(stored.waiting_since or builder.now) if is_active else None,
+    )
+
+
+def next_write_at(array: ArrayState) -> float | None:
+    """Return when to store the status if only its totals have changed, or None if it must be stored now."""
+    job, status = array.job, array.builder.status
+    stored = job.status
+    if not array.slots or stored.tasks is None or status.tasks is None or stored.observed_generation != job.generation:
+        return None
+    totals = {"completed", "failed", "running", "pending", "slots", "updated_at"}
+    unchanged = updated(status.tasks, **{name: getattr(stored.tasks, name) for name in totals})
+    if _states(status) != _states(stored) or updated(status, tasks=unchanged, conditions=stored.conditions) != stored:
+        return None
+    at, now = (stored.tasks.updated_at or 0.0) + STATUS_INTERVAL_SECONDS, array.builder.now
+    if status.tasks == stored.tasks:
+        return float("inf")
+    return at if now < at <= now + STATUS_INTERVAL_SECONDS else None
+
+
+def _states(status: JobStatus) -> list[tuple[str, ...]]:
+    return [(state.type, state.status, state.reason, state.message) for state in status.conditions]
+
+
+def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
+    view = array.view.job
+    nodes = sorted({slot.node for slot in array.slots.values()})
+    if not nodes:  # a slot that was given up as lost is stopped once its node is back
+        nodes = sorted({row.node for row in array.view.instances if row.alive and view.node(row.node).connected})
+        builder = builder.requeue_at(builder.now + stopping.DISCONNECTED_CHECK_SECONDS) if nodes else builder
+    if not nodes and not array.ledger.counts.issued:
+        return stopping.delete(builder)
+    progress = f"stopping on {nodes[0]}" if nodes else "deleting its tasks"
+    if silence := _silence(array):
+        progress = f"stopping on {silence}"
+        builder = builder.blocked_by("Deleting", progress)
+    ready = condition("Ready", False, "Deleting", deletion.progress(progress))
+    return builder.with_status(phase="stopping").report(ready)
+
+
+def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
+    failed, tasks, stored = array.ledger.counts.failed, counted(array.tasks.size, "task"), array.job.status
+    if failed:
+        verdict = Verdict(reason="TasksFailed", message=f"{failed} of {tasks} failed")
+        result = mark_failed(array.job, builder.status, verdict)
+        builder = changed(builder, status=result.status).adding(events=result.events * (stored.verdict != verdict))
+        return decide_if_idle(builder) or builder
+    message = f"completed: {tasks} succeeded"
+    events = () if stored.phase == "completed" else (Event("JobUpdated", message),)
+    completed = builder.adding(events=events).with_status(phase="completed", next_start_at=None)
+    return completed.report(condition("Ready", True, COMPLETED, message))
+
+
+def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
+    """Report an array that has slots. The messages contain no totals, so that they rarely change."""
+    view, slots = array.view.job, array.slots.values()
+    running = {slot.node for slot in slots if slot.state in ("open", "closing") and slot.number in array.reported}
+    for node in sorted(running) if builder.status.refusals else ():
+        builder = launches.trust_image(builder, node)
+    silence = _silence(array)
+    phase: Phase = "running" if running else "starting"
+    if any(not view.node(node).silent for node in running):
+        note = f"; some are on {silence}" if silence else ""
+        activity = "is running its tasks" if array.job.spec.active else "is finishing its running tasks"
+        ready = condition("Ready", True, "Running", activity + note)
+    elif silence:
+        ready = condition("Ready", None, "NodeSilent", f"has tasks on {silence}")
+    elif any(slot.state in ("placed", "open") for slot in slots):
+        builder, ready = _starting(array, builder)
+    else:
+        phase, ready = "stopping", condition("Ready", False, "Stopping", "is stopping its slots")
+    builder = builder.with_status(phase=phase, ever_ran=builder.status.ever_ran or bool(running))
+    return builder.report(ready, placed_on="has slots", cite=builder.cite)
+
+
+def _starting(array: ArrayState, builder: DecisionBuilder) -> tuple[DecisionBuilder, Condition]:
+    """Explain why no slot is running yet."""
+    slot = next(slot for slot in array.slots.values() if slot.state in ("placed", "open"))
+    start_at, node = array.job.spec.start_date_time, array.view.job.fleet.node(slot.node)
+    if node is None or not node.booted:
+        machine = array.view.job.node(slot.node).machine or "its machine"
+        return builder, condition("Ready", False, "Provisioning", f"is waiting for {slot.node}: {machine} is starting")
+    if start_at is not None and start_at > builder.now:
+        return builder, condition("Ready", False, "Scheduled", f"has slots and will start at {rfc3339(start_at)}")
+    message = addresses.describe_missing(builder) or f"is starting on {slot.node}"
+    starts = (effect for effect in array.view.effects if effect.kind == START_SLOTS and not effect.final)
+    if delayed := next((effect for effect in starts if effect.error), None):
+        builder = builder.blocked_by("StartFailed" if delayed.code else "StartDelayed", delayed.error or "")
+        message = f"is starting on {delayed.target}: {delayed.error}"
+    return builder, condition("Ready", False, "Starting", message)
+
+
+def _silence(array: ArrayState) -> str:
+    """Name an unresponsive node that has a slot, and say what the array is waiting for. Empty if there is none."""
+    nodes = array.view.job.nodes
+    silent = {name for name, node in nodes.items() if node.silent}
+    name = min((slot.node for slot in array.slots.values() if slot.node in silent), default="") if silent else ""
+    if not name:
+        return ""
+    is_held = nodes[name].lost or array.job.spec.on_disconnect == "hold"
+    state = "is lost" if nodes[name].lost else "is not responding"
+    until = "for it to return" if is_held else "until it is declared lost"
+    return f"{name}, which {state}; waiting {until}, or for {node_lost_command(name)}"

@@ -1,0 +1,86 @@
+"""The working state that the steps of an array's reconcile share."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from rmctl.controllers.kinds.job import effects
+from rmctl.controllers.kinds.job.array.view import NO_PROGRESS, ArrayView, is_new
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import InstanceId
+from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
+from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.task_ledger import TaskLedger
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS
+from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.task_rows import SLOT_KEY, Slot
+
+
+class ArrayState:
+    """One reconcile's changes so far.
+
+    It is mutable, because copying thousands of slots in each step would dominate the reconcile. It never outlives
+    `decide`, which therefore stays pure.
+    """
+
+    def __init__(self, job: Job, view: ArrayView, facts: Facts) -> None:
+        assert job.spec.tasks is not None
+        self.job, self.view, self.tasks = job, view, job.spec.tasks
+        self.builder = DecisionBuilder.of(job, view.job, facts)
+        self.ledger = TaskLedger(job.spec, view.counts)
+        self.progress = job.status.tasks or NO_PROGRESS
+        self.slots = {slot.number: slot for slot in view.slots}
+        self.allocations = dict(view.allocations)
+        self.reported = {instance.attempt for instance in view.instances if instance.alive}
+        """The numbers of the slots that their agents have reported as alive."""
+        self.needs_slots = False
+        self.has_released = False
+        self.is_explained = False
+        """True once the job's conditions say why it has no slot."""
+        self._start = effects.start(job, InstanceId(job.uid, 0, 0), "", key=SLOT_KEY).request
+        self.version = fingerprint([self._start, job.spec.restarted_at, job.spec.node, job.spec.exclusive])[:16]
+        self._commands: defaultdict[tuple[str, str], list[SlotCommand]] = defaultdict(list)
+
+    @property
+    def pending(self) -> int:
+        return self.ledger.counts.pending(self.tasks.size)
+
+    @property
+    def max_slots(self) -> int:
+        return self.job.spec.count or MAX_SLOTS
+
+    @property
+    def is_discarding(self) -> bool:
+        """True while all results are being deleted, because the job is being deleted or restarted with `--all`."""
+        return self.job.deleting or is_new(self.job.spec.rerun_at, self.progress.rerun_at)
+
+    @property
+    def may_assign(self) -> bool:
+        return self.job.spec.active and not self.is_discarding and self.builder.status.verdict is None
+
+    def put(self, slot: Slot) -> Slot:
+        self.slots[slot.number] = self.ledger.put(slot)
+        return slot
+
+    def send(self, slot: Slot, command: SlotCommand, *, starts: bool = False) -> None:
+        """Store the slot's new state, together with the command that causes it."""
+        self.put(slot)
+        self._commands[START_SLOTS if starts else RUN_TASKS, slot.node].append(command)
+
+    def requeue(self, seconds: float = 0.0) -> None:
+        self.builder = self.builder.requeue_at(self.builder.now + seconds)
+
+    def effects(self) -> list[Effect]:
+        """Combine the commands into at most two effects per node."""
+        return [
+            Effect(
+                kind,
+                commands[0].key,
+                effects.PROVIDER,
+                {**(self._start if kind == START_SLOTS else {}), "slots": [c.to_document() for c in commands]},
+                target=node,
+            )
+            for (kind, node), commands in self._commands.items()
+        ]

@@ -1,0 +1,63 @@
+"""The state that an array's reconcile reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.job import view as job_view
+from rmctl.controllers.kinds.job.view import JobView
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_tasks import TaskProgress
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow
+from rmctl.resources.values import changed
+
+MAX_SLOTS_PER_RECONCILE = 256
+"""How many slots one reconcile places, or releases."""
+MAX_ROWS_PER_RECONCILE = 1024
+MAX_BATCH_TASKS = 256
+NO_PROGRESS = TaskProgress()
+
+
+@dataclass(frozen=True)
+class ArrayView:
+    """The inputs to an array's decision. Nothing in it grows with the number of tasks."""
+
+    job: JobView
+    """The view of a job that has no instance, so that a slot is scheduled exactly as such a job would be."""
+    counts: TaskCounts
+    slots: Sequence[Slot]
+    allocations: Mapping[str, Allocation]
+    """Keyed by ID."""
+    instances: Sequence[Instance]
+    effects: Sequence[EffectRecord]
+    requeued: Sequence[TaskRow]
+    """The first of the pending tasks that have a row. They are assigned before any new task."""
+    failed: Sequence[TaskRow]
+    """The first of the failed tasks. Read only after `rmctl restart --failed`."""
+
+
+def observe(job: Job, reader: FleetReader) -> ArrayView:
+    view, counts, slots = job_view.observe(job, reader), reader.task_counts(job.uid), reader.task_slots(job.uid)
+    idle = sum(not slot.attempts for slot in slots)
+    wanted_rows = min(counts.requeued, MAX_SLOTS_PER_RECONCILE + idle * MAX_BATCH_TASKS, MAX_ROWS_PER_RECONCILE)
+    retries = counts.failed and is_new(job.spec.retried_at, (job.status.tasks or NO_PROGRESS).retried_at)
+    return ArrayView(
+        job=changed(view, allocations=(), instances=(), effects={}),
+        counts=counts,
+        slots=slots,
+        allocations={allocation.id: allocation for allocation in view.allocations},
+        instances=view.instances,
+        effects=tuple(view.effects.values()),
+        requeued=reader.tasks(job.uid, "pending", wanted_rows) if wanted_rows else (),
+        failed=reader.tasks(job.uid, "failed", MAX_ROWS_PER_RECONCILE) if retries else (),
+    )
+
+
+def is_new(requested_at: float | None, handled_at: float | None) -> bool:
+    """Return True if a request has been made since the last one that was acted on."""
+    return requested_at is not None and (handled_at is None or requested_at > handled_at)
