@@ -297,10 +297,9 @@ class AgentDriver:
             started = {instance.id for instance in reader.instances(uid=effect.uid) if instance.state != "starting"}
             if started.issuperset(instances_of(effect)):
                 return Applied(effect.key)
-        if self._connections.is_in_flight(effect.target, effect.id):
-            return Unknown(f"{effect.target} has not responded yet")
         if self._connections.connected(effect.target):
-            return Absent()
+            in_flight = self._connections.is_in_flight(effect.target, effect.id)
+            return Unknown(f"{effect.target} has not responded yet") if in_flight else Absent()
         node = reader.find(Ref("node", effect.target))
         if node is None:
             return Rejected(f"{effect.target} was deleted", CANCELLED)

@@ -736,6 +736,7 @@ def test_wide_output_shows_only_user_labels(api: FakeApi, rmctl: Rmctl) -> None:
 
 def test_restart_accepts_a_bare_bundle_name(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("PATCH bundles/hello", Response(a_bundle("True", "AllRunning")))
+    api.on("GET bundles/hello", Response(a_bundle("True", "AllRunning")))
     assert rmctl("restart", "hello", "--no-wait").out == "bundle/hello is being restarted\n"
     assert rmctl("restart", "jobs").code == 2
 

@@ -68,6 +68,7 @@ def test_get_and_describe_output_for_cron_jobs(
 
 
 def test_restart_triggers_a_run_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jobs: list[dict[str, Any]]) -> None:
+    api.lists("jobs", *jobs)
     for job in jobs:
         api.on(f"PATCH jobs/{job['metadata']['name']}", Response(job))
     result = rmctl("restart", "job/shop/primary/dump", "job/shop/primary/tidy")
