@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -23,7 +21,6 @@ STARTS = 25
 CHANGES_PER_SECOND = 100
 BUNDLES = "/apis/rmctl/v1/namespaces/default/bundles"
 TEMPLATES = "/apis/rmctl/v1/namespaces/default/templates"
-SHIM = (sys.executable, "-c", "import rmctl.agent.shim.main")
 GOAL_SECONDS = 0.060
 
 
@@ -77,25 +74,15 @@ def measure() -> Iterator[Result]:
         fleet.agent("mybox", "--capacity", "4")
         starter = Starter(fleet)
         starter.start()
-        yield _result("start: idle", *_measure_starts(starter))
+        yield _result("start: idle", starter)
         with _changes(fleet):
-            yield _result(f"start: {CHANGES_PER_SECOND} changes/s", *_measure_starts(starter))
+            yield _result(f"start: {CHANGES_PER_SECOND} changes/s", starter)
 
 
-def _measure_starts(starter: Starter) -> tuple[list[float], list[float]]:
-    """Alternate between timing a job start and timing the shim's interpreter startup alone."""
-    starts, shims = [], []
-    for _ in range(STARTS):
-        starts.append(starter.start())
-        began = time.perf_counter()
-        subprocess.run(SHIM, check=True)
-        shims.append(time.perf_counter() - began)
-    return starts, shims
-
-
-def _result(name: str, starts: list[float], shims: list[float]) -> Result:
-    p50, bare, p90 = median(starts), median(shims), percentile(starts, 0.9)
-    text = f"p50 {p50 * 1e3:.0f} ms, {p50 / bare:.2f} × a bare shim; p90 {p90 * 1e3:.0f} ms"
+def _result(name: str, starter: Starter) -> Result:
+    starts = [starter.start() for _ in range(STARTS)]
+    p50, p90 = median(starts), percentile(starts, 0.9)
+    text = f"p50 {p50 * 1e3:.0f} ms, p90 {p90 * 1e3:.0f} ms"
     return Result(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", p50 <= GOAL_SECONDS)
 
 

@@ -16,6 +16,7 @@ import anyio.to_thread
 import pytest
 
 from rmctl.agent.jobs.handover import socket_path
+from rmctl.controllers.providers.agent_commands import ExecJob
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Rejected
 from rmctl.resources.version import VERSION
@@ -182,6 +183,19 @@ async def test_a_program_that_daemonizes_is_stopped_with_a_reason(world: World):
     await world.send(job)
     ended = await world.state(job, "exited")
     assert (ended.code, ended.reason) == (0, "it left 1 process running in the background, which rmctl stopped")
+
+
+async def test_a_daemon_that_exec_has_left_behind_stops_with_its_job(world: World):
+    await world.agent()
+    job = world.job(command=["sleep", "1000"])
+    await world.send(job)
+    script = "setsid sh -c 'echo $$ >new; mv new pid; exec sleep 1000' & until [ -e pid ]; do sleep 0.01; done"
+    await world.send(ExecJob("exec", job.instance, ("sh", "-c", script), 60.0))
+    daemon = int((world.work(job) / "pid").read_text())
+    assert alive(daemon)
+    await world.stop(job)
+    await world.state(job, "exited")
+    assert not alive(daemon)
 
 
 async def test_a_job_that_ignores_sigterm_is_killed_after_the_grace_period(world: World):

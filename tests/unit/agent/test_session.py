@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 import anyio
 import grpc
 import pytest
+from anyio import to_thread
 from grpc import aio
 
 from rmctl.agent.containers.images import ImageManager
@@ -262,6 +265,32 @@ async def test_a_commands_result_is_sent_and_journaled(parts: AgentComponents):
     entry = parts.journal.find("e")
     assert entry is not None
     assert (entry.kind, entry.instance, entry.result is not None) == ("stop", "i", True)
+
+
+async def test_a_stalled_disk_delays_a_command_but_not_other_messages_or_the_fence(
+    parts: AgentComponents, monkeypatch: pytest.MonkeyPatch
+):
+    await parts.outbox.report(an_instance(1))
+    stalled, recovered = threading.Event(), threading.Event()
+    monkeypatch.setattr(os, "fdatasync", lambda _handle: (stalled.set(), recovered.wait(60)))
+    during: list[object] = []
+
+    async def serve(up: AsyncIterator[wire.Up]) -> AsyncIterator[wire.Down]:
+        await anext(up)
+        yield wire.Down(welcome=wire.Welcome(heartbeat_seconds=1000, fence_seconds=100))
+        assert kinds([await anext(up), await anext(up)]) == ["heartbeat", "report"]
+        yield wire.Down(command=a_stop())
+        await to_thread.run_sync(stalled.wait)
+        fence = read_fence(parts.supervisor.fence)
+        yield wire.Down(ack=wire.Ack(seq=1))
+        yield wire.Down(ack=wire.Ack(heartbeat=1))
+        parts.outbox.add_notice(wire.Notice(kind="spotInterruption"))
+        during.extend([read_fence(parts.supervisor.fence) > fence, kinds([await anext(up)]), parts.journal.find("e")])
+        recovered.set()
+        assert kinds([await anext(up)]) == ["result"]
+
+    await run_session(parts, serve)
+    assert during == [True, ["notice"], None]
 
 
 class TwoStreamServer:
