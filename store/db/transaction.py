@@ -202,7 +202,7 @@ class Tx:
         return statement.run(self._driver, self._dialect, parameters)
 
     def prefetch(self, query: Statement, parameters: dict[str, Any]) -> None:
-        """Hint that a query will be needed soon. When pipelining, it shares the round trip of the next query."""
+        """Hint that a query will be needed soon. It shares the round trip of the next query, if that needs one."""
         if self._pinned.is_pipelining:
             self._prefetches.append((query, parameters))
 
@@ -217,8 +217,8 @@ class Tx:
             self.buffer.flush_for(*lookup)
         queued = [statement.run(self._driver, self._dialect, values) for statement, values in lookups]
         fetched = [FetchedRows(rows) for rows in reversed(queued)]  # the caller's query first, so it gets its own error
-        for lookup, rows in zip(reversed(lookups), fetched, strict=True):
-            self.cache.put_result(*lookup, rows)
+        for (statement, values), result in zip(reversed(lookups), fetched, strict=True):
+            self.cache.put_result(statement, values, result)
         return fetched[0]
 
     def _execute_each(self, query: Statement, lookups: Sequence[Lookup]) -> list[list[Any]]:

@@ -132,10 +132,11 @@ class Driver(psycopg.Connection[Any]):
                     raise LockTimedOut(f"another transaction has held the write lock for {seconds:g} s") from None
 
     def execute(self, sql: str, parameters: Sequence[Any] | None = None) -> Result:  # type: ignore[override]
-        """Run one statement, and prepare it if it has a parameter list. While deferring, this only queues it."""
+        """Run one statement. While the transaction is deferring writes, this only queues it."""
         return self._submit(sql, () if parameters is None else (parameters,))
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> Result:
+        """Like `execute`, once per row. There must be at least one row."""
         return self._submit(sql, rows)
 
     def _submit(self, sql: str, rows: Iterable[Sequence[Any]]) -> Result:

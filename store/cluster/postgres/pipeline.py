@@ -28,15 +28,15 @@ from rmctl.store.db.write_buffer import WriteBuffer
 
 MAX_QUEUED = 1000
 """The number of statements after which the queue is sent anyway, because one round trip has one deadline."""
-MAX_PREPARED = 1000
+MAX_PREPARED = 500
+MAX_SEEN = 4096
 Signature = tuple[bytes, tuple[int, ...]]
 """A statement's text and parameter types, which together identify a prepared statement."""
 
 
 class Execution(NamedTuple):
-    """One execution of a statement. `values` is None if the statement is sent as text instead of being prepared."""
-
     signature: Signature
+    prepare: bool
     values: Sequence[Buffer | None] | None
     formats: Sequence[int] | None
     result: Result
@@ -91,6 +91,8 @@ class Pipeline:
         self._queue: list[Execution] = []
         self._checks: list[Callable[[], None]] = []
         self._prepared: dict[Signature, bytes] = {}
+        self._seen: set[int] = set()
+        """The hashes of recent signatures. Many multi-row inserts occur only once, and are not worth preparing."""
         self._numbers = count()
         self.buffer: WriteBuffer | None = None
         """The write buffer of the open write transaction, if any."""
@@ -101,19 +103,32 @@ class Pipeline:
         return self.buffer is not None and self.buffer.deferring
 
     def submit(self, sql: str, *rows: Sequence[Any]) -> Result:
-        """Queue a statement once per row of parameters. Without rows it is queued once, and not prepared."""
+        """Queue a statement once per row of parameters. Without rows it is queued once, and never prepared."""
         if len(self._queue) >= MAX_QUEUED:
             self.drain()
         result = Result(self)
         executions = [self._bind(sql, row, result) for row in rows]
-        self._queue += executions or [Execution((sql.encode(), ()), None, None, result)]
+        self._queue += executions or [
+            Execution((sql.encode(), ()), prepare=False, values=None, formats=None, result=result)
+        ]
         return result
 
     def _bind(self, sql: str, row: Sequence[Any], result: Result) -> Execution:
         text, formats = _numbered(sql, len(row))
         transformer = self._transformer
         values = transformer.dump_sequence(row, formats)
-        return Execution((text, transformer.types or ()), values, transformer.formats, result)
+        signature = text, transformer.types or ()
+        prepare = signature in self._prepared or self._has_seen(signature)
+        return Execution(signature, prepare, values, transformer.formats, result)
+
+    def _has_seen(self, signature: Signature) -> bool:
+        """Return True if the statement ran recently, and remember it."""
+        if hash(signature) in self._seen:
+            return True
+        if len(self._seen) >= MAX_SEEN:
+            self._seen.clear()
+        self._seen.add(hash(signature))
+        return False
 
     def check_later(self, check: Callable[[], None]) -> None:
         """Call `check` once the queued statements have run. A LookupError counts as a failed statement."""
@@ -182,9 +197,9 @@ class Pipeline:
         """Send the queue and collect one reply per command. `parsed` receives the statements that it prepares."""
         pgconn = self._driver.pgconn
         pgconn.enter_pipeline_mode()
-        for signature, values, formats, _ in queue:
-            if values is None:
-                pgconn.send_query_params(signature[0], None)
+        for signature, prepare, values, formats, _ in queue:
+            if not prepare:
+                pgconn.send_query_params(signature[0], values, signature[1] or None, formats)
                 continue
             name = self._prepared.get(signature) or parsed.get(signature)
             if name is None:
@@ -204,8 +219,8 @@ class Pipeline:
         self, queue: Iterable[Execution], parsed: dict[Signature, bytes], replies: Iterator[PGresult]
     ) -> Result | None:
         """Match the successful replies with their commands, and return the first result that lacks a reply."""
-        for signature, values, _, result in queue:
-            if values is not None and signature in parsed:
+        for signature, prepare, _, _, result in queue:
+            if prepare and signature in parsed:
                 if next(replies, None) is None:
                     return result
                 self._prepared[signature] = parsed.pop(signature)

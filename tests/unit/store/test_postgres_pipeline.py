@@ -127,7 +127,7 @@ def test_a_statement_that_was_skipped_after_an_error_is_prepared_again(store) ->
     def write(tx: Tx) -> None:
         add(tx, "a")
         add(tx, "a")
-        tx.write(UPDATE, {"n": "x/a", "value": "2"})
+        tx.write(UPDATE, [{"n": "x/a", "value": "2"}] * 2)  # the second execution prepares it
 
     with pytest.raises(psycopg.errors.UniqueViolation):
         store.write(write)
@@ -177,15 +177,15 @@ def test_a_prefetched_query_shares_the_next_round_trip(store, round_trips) -> No
 
 def test_the_queue_and_the_prepared_statements_are_bounded(store, round_trips, monkeypatch) -> None:
     monkeypatch.setattr(pipeline, "MAX_QUEUED", 10)
-    monkeypatch.setattr(pipeline, "MAX_PREPARED", 20)
+    monkeypatch.setattr(pipeline, "MAX_PREPARED", 15)
     driver = store.writer._connection.driver
 
     def write(_tx: Tx) -> int:
         before = len(round_trips)
         for number in range(35):
-            driver.execute(f"SELECT {number}", ())
+            driver.execute(f"SELECT {number // 2}", ())
         return len(round_trips) - before
 
     assert store.write(write) == 3
     store.write(partial(add, name="a"))
-    assert (driver.value("SELECT count(*) FROM pg_prepared_statements") < 20, names(store)) == (True, ["a"])
+    assert (driver.value("SELECT count(*) FROM pg_prepared_statements") < 15, names(store)) == (True, ["a"])
