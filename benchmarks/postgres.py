@@ -1,4 +1,4 @@
-"""Measures the PostgreSQL store with one and three servers, against SQLite, plain psycopg and procrastinate."""
+"""Measures the PostgreSQL store under latency, and against SQLite, plain psycopg and procrastinate."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from functools import cache, partial
 from multiprocessing import get_context
 from pathlib import Path
+from statistics import median
 
 import psycopg
 
@@ -17,6 +18,7 @@ from benchmarks.cycle import DOCUMENT, InstantDriver, OneEffect
 from benchmarks.interpreter import configure_like_server
 from benchmarks.peers import Peer, peer
 from benchmarks.results import Result, interleaved
+from benchmarks.served import run_in_subprocess
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
@@ -29,6 +31,8 @@ from rmctl.store.db import meta
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.store import Store, notifications_of
 from tests.support import postgres
+from tests.support.postgres_bursts import bursts
+from tests.support.proxies import Relay
 
 ROUNDS = 5
 CALLERS = 16
@@ -36,6 +40,11 @@ WRITES = 100
 """Writes per caller per round."""
 CYCLES = 300
 """Cycles per round, across all servers."""
+BURST_JOBS = 500
+LATENCY_ROUNDS = 3
+LATENCY_GOALS = {0.001: 0.7, 0.005: None}
+"""The seconds that are added to each round trip, and the share of the local rate that must remain."""
+MAX_ROUND_TRIPS = 8
 UPSERT = "INSERT INTO meta VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
 
 
@@ -115,9 +124,56 @@ def _writes(url: str, directory: Path) -> Result:
     return Result(f"postgres: {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
 
 
-def measure() -> Iterator[Result]:
+_relay = cache(Relay)
+
+
+def _set_latency(url: str, seconds: float) -> tuple[str, int]:
+    """Return the relay's URL and its round trips so far. It has its own process, so that it never waits for the GIL."""
+    relay = _relay(url)
+    relay.latency_seconds = seconds
+    return relay.url, relay.round_trips
+
+
+async def _run_bursts(url: str, jobs: int) -> dict[tuple[str, float], list[tuple[float, float]]]:
+    """Return each round's jobs per second and round trips per job, by action and latency. Latencies alternate."""
+    samples: dict[tuple[str, float], list[tuple[float, float]]] = {}
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+
+        def set_latency(seconds: float) -> tuple[str, int]:
+            return process.submit(_set_latency, url, seconds).result()
+
+        async with bursts(url, set_latency(0.0)[0]) as burst:
+            actions = {"start": partial(burst.start, jobs), "delete": burst.delete}
+            for run in actions.values():
+                await run()  # warm up
+            for _, latency, action in itertools.product(range(LATENCY_ROUNDS), (0.0, *LATENCY_GOALS), actions):
+                _, before = set_latency(latency)
+                seconds = await actions[action]()
+                _, after = set_latency(latency)
+                samples.setdefault((action, latency), []).append((jobs / seconds, (after - before) / jobs))
+    return samples
+
+
+def _latency(url: str, jobs: int) -> Iterator[Result]:
+    samples = run_in_subprocess(_run_bursts, url, jobs)
+    medians = {key: tuple(map(median, zip(*rounds, strict=True))) for key, rounds in samples.items()}
+    for action in ("start", "delete"):
+        name, (local, trips) = f"postgres: {action} {jobs} jobs", medians[action, 0.0]
+        text = f"local: {local:.0f}/s, {trips:.1f} round trips per job"
+        yield Result(name, text, f"≤ {MAX_ROUND_TRIPS} round trips", trips <= MAX_ROUND_TRIPS)
+        for latency, goal in LATENCY_GOALS.items():
+            rate, trips = medians[action, latency]
+            text = f"+{latency * 1000:g} ms: {rate / local:.2f} × ({rate:.0f}/s, {trips:.1f} round trips per job)"
+            yield Result(name, text, f"≥ {goal} × local" if goal else "", rate / local >= goal if goal else None)
+
+
+def measure(jobs: int | None = None) -> Iterator[Result]:
+    """With `jobs`, measure only the effect of latency, on bursts of that size."""
     with ExitStack() as stack:
         database = stack.enter_context(closing(postgres.Postgres()))
+        yield from _latency(database.create(), jobs or BURST_JOBS)
+        if jobs:
+            return
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         yield _writes(database.create(), directory / "writes")
         sides = {
