@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from rmctl.api.http.problems import Problem, TimedOut
+from rmctl.api.http.write_groups import Write, WriteGroups
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
@@ -26,7 +27,7 @@ MAX_ATTEMPTS = 5
 """If a write is still unresolved after this many attempts, its definition file is assumed to keep changing."""
 RETRY_SECONDS = 1.0
 WRITER_THREADS = 32
-"""Writer threads only wait for the group commit, in which many writes share one transaction."""
+"""Writer threads mostly wait, for the store's writer or for a definition file."""
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_TIMEOUT_SECONDS = 50.0
@@ -118,6 +119,7 @@ class Threads:
         self._store = store
         self._readers = ThreadPoolExecutor(READER_THREADS, "http-read")
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "http-write")
+        self._groups = WriteGroups(self._write_all)
         self._dry_runs = _DraftPool(store, "http-plan")
         self._prevalidations = _DraftPool(store, "http-rehearse")
         """Separate from the dry-run pool, so that viewers cannot delay real writes."""
@@ -141,19 +143,34 @@ class Threads:
                 message = f"{MAX_DRY_RUNS} plans and dry runs are already in progress"
                 raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
             return await self._dry_runs.run(fn)
+        return await (self._write_prevalidated(fn) if prevalidate else self._write_grouped(fn))
+
+    async def _write_prevalidated(self, fn: Callable[[Tx], T]) -> T:
         reads = ReadSet()
         with_read_ahead = partial(_with_read_ahead, fn, reads)
-        while prevalidate:
+        while True:
             await self._prevalidations.run(fn, reads)
             with suppress(RehearsalOutdated):
                 return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))
-        return await self.run_writing(lambda: _write_resolved(self._store.write, fn))
+
+    async def _write_grouped(self, fn: Callable[[Tx], T]) -> T:
+        """A write that has to evaluate a definition file leaves its group, so that the others do not wait for it."""
+        try:
+            return cast("T", await self._groups.store(fn))
+        except Unresolved as unresolved:
+            await self.run_writing(unresolved.resolve)
+        return await self.run_writing(partial(_write_resolved, self._store.write, fn))
+
+    async def _write_all(self, functions: list[Write]) -> list[object]:
+        requests = await self.run_writing(partial(self._store.write_all, functions))
+        return [request.error or request.result for request in requests]
 
     async def run_writing(self, call: Callable[[], T]) -> T:
         """Run a call that writes to the store. Raises OutcomeUnknown if the database stops responding."""
         return await await_write(self._store, asyncio.get_running_loop().run_in_executor(self._writers, call))
 
     def close(self) -> None:
+        self._groups.close()
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()

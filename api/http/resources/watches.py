@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field, replace
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
 
+import orjson
+
+from rmctl.api.http.messages import dumps
 from rmctl.api.http.presentation import with_agent_facts
 from rmctl.api.http.problems import Problem, expired
 from rmctl.api.http.queries import NODE_FIELD, Listing
@@ -21,6 +24,7 @@ from rmctl.store.changes import Change
 from rmctl.store.db.transaction import Tx
 
 CHANGE_BATCH_SIZE = 500
+LINES_PER_CHUNK = 32
 POLL_SECONDS = 5.0
 """The fallback interval for polling the change log, in case a commit notification is missed."""
 BOOKMARK_SECONDS = 30.0
@@ -74,8 +78,8 @@ async def _lines(
     deadline = None if watch.timeout is None else loop.time() + watch.timeout
     bookmarked_at = loop.time()
     with hub.stream() as changed:
-        for document in first:
-            yield json_line("ADDED", watch.shape(document))
+        for chunk in _chunks(watch, (("ADDED", document) for document in first)):
+            yield chunk
         if watch.end_of_snapshot:
             yield _bookmark(watch, position.revision, end=True)
         while not hub.closed and (deadline is None or loop.time() < deadline):
@@ -85,8 +89,8 @@ async def _lines(
             except Problem as problem:
                 yield json_line("ERROR", problem.status())
                 return
-            for type_, document in events:
-                yield json_line(type_, watch.shape(document))
+            for chunk in _chunks(watch, events):
+                yield chunk
             if not caught_up or hub.closed:
                 continue
             if watch.bookmarks and loop.time() - bookmarked_at >= BOOKMARK_SECONDS:
@@ -96,6 +100,13 @@ async def _lines(
             await changed_within(changed, wait)
         if watch.bookmarks:
             yield _bookmark(watch, position.revision)
+
+
+def _chunks(watch: Watch, events: Iterable[tuple[str, Document]]) -> Iterator[bytes]:
+    """Join the events' lines, since every chunk costs a pass through the middleware and a system call."""
+    lines = (json_line(type_, watch.shape(document)) for type_, document in events)
+    while chunk := b"".join(islice(lines, LINES_PER_CHUNK)):
+        yield chunk
 
 
 def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
@@ -124,9 +135,10 @@ def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[st
     check_log(tx, position.revision)
     batch = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=CHANGE_BATCH_SIZE)
     caught_up = len(batch) < CHANGE_BATCH_SIZE
-    enriched = [replace(change, document=with_agent_facts(tx, change.document)) for change in batch]
+    enriched = [with_agent_facts(tx, change.document) for change in batch]
     position.revision = changes.head(tx) if caught_up else batch[-1].revision
-    return [event for change in enriched if (event := _event(watch, position, change))], caught_up
+    types = [_event_type(watch, position, change) for change in batch]
+    return [(type_, document) for type_, document in zip(types, enriched, strict=True) if type_], caught_up
 
 
 def check_log(tx: Tx, revision: int) -> None:
@@ -136,25 +148,25 @@ def check_log(tx: Tx, revision: int) -> None:
         raise expired()
 
 
-def _event(watch: Watch, position: Position, change: Change) -> tuple[str, Document] | None:
-    """Convert a change to a watch event.
+def _event_type(watch: Watch, position: Position, change: Change) -> str | None:
+    """Return the type of a change's watch event, or None if the watch does not report the change.
 
     A resource that starts matching the selectors is reported as ADDED, and one that stops matching as DELETED.
     """
-    fields = watch.listing.fields.expressions
-    names = Selector(tuple(expression for expression in fields if expression.key != NODE_FIELD))
-    if not is_document_selected(change.document, ANY_LABELS, names):
+    labels, fields = watch.listing.labels, watch.listing.fields
+    names = tuple(expression for expression in fields.expressions if expression.key != NODE_FIELD)
+    if names and not is_document_selected(change.document, ANY_LABELS, Selector(names)):
         return None
     key = (change.ref.project, change.ref.name)
     was_known = key in position.known
     is_uncertain = change.revision <= position.uncertain_until
-    matches = is_document_selected(change.document, watch.listing.labels, watch.listing.fields)
+    matches = not (labels.expressions or fields.expressions) or is_document_selected(change.document, labels, fields)
     if change.type != "DELETED" and matches:
         position.known.add(key)
-        return (change.type if was_known or is_uncertain else "ADDED"), change.document
+        return change.type if was_known or is_uncertain else "ADDED"
     position.known.discard(key)
     if was_known or (is_uncertain and (matches or change.type == "MODIFIED")):
-        return "DELETED", change.document
+        return "DELETED"
     return None
 
 
@@ -167,4 +179,8 @@ def _bookmark(watch: Watch, revision: int, *, end: bool = False) -> bytes:
 
 
 def json_line(type_: str, document: Document) -> bytes:
-    return json.dumps({"type": type_, "object": document}, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+    event = {"type": type_, "object": document}
+    try:
+        return orjson.dumps(event, option=orjson.OPT_APPEND_NEWLINE)
+    except TypeError:  # an integer over 64 bits
+        return dumps(event).encode() + b"\n"

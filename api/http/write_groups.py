@@ -1,0 +1,53 @@
+"""Groups the small writes of concurrent requests, so that they share a thread, a commit and a round of reconciles."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from rmctl.api.agents.batching import SharedWrites
+from rmctl.store.db.transaction import Tx
+from rmctl.store.db.writer import MAX_BATCH
+
+Write = Callable[[Tx], Any]
+LINGER_MIN_CLIENTS = 4
+LINGER_SECONDS_PER_CLIENT = 0.004
+"""Enough for the event loop to send a response and read the client's next request."""
+MAX_LINGER_SECONDS = 0.03
+
+
+class WriteGroups(SharedWrites[Write, Any]):
+    """Commits one group at a time. A write that arrives at an idle server is committed without waiting.
+
+    A busy client sends its next request as soon as it has a response. Without a wait after each commit, such clients
+    would split into two groups that take turns, and every commit and reconcile would cover only half of them.
+    """
+
+    def __init__(self, write_all: Callable[[list[Write]], Awaitable[Sequence[Any]]]) -> None:
+        super().__init__(write_all, MAX_BATCH)
+        self._task: asyncio.Task[None] | None = None
+        self._clients = 0
+        self._gathered = asyncio.Event()
+
+    def store(self, value: Write) -> Awaitable[Any]:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self.run())
+        result = super().store(value)
+        if len(self._pending) >= self._clients:
+            self._gathered.set()
+        return result
+
+    async def _resolve(self, batch: list[tuple[Write, asyncio.Future[Any]]]) -> None:
+        await super()._resolve(batch)
+        self._clients = min(len(batch) + len(self._pending), MAX_BATCH)
+        if self._clients >= LINGER_MIN_CLIENTS and len(self._pending) < self._clients:
+            self._gathered.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(len(batch) * LINGER_SECONDS_PER_CLIENT, MAX_LINGER_SECONDS)):
+                    await self._gathered.wait()
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
