@@ -57,6 +57,8 @@ def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None
 
 def list_refs(tx: Tx, kind: str, label: tuple[str, str] | None = None) -> list[Ref]:
     """Return refs to all resources of a kind, including corrupt ones, optionally filtered by label."""
+    if label is not None and (cached := resource_rows.RESOURCES.peek_labelled(tx, kind, *label)) is not None:
+        return sorted(cached, key=lambda ref: (ref.project, ref.name))
     rows = (
         tx.execute(_all_of, {"k": kind})
         if label is None

@@ -81,7 +81,7 @@ _upsert_instance = prepared(
         },
     )
 )
-_drop_instances = prepared(delete(instances).where(instances.c.uid == bindparam("b_uid")))
+_drop_instances = prepared(delete(instances).where(instances.c.uid == bindparam("b_uid")), single_row=False)
 _drop_instance = prepared(
     delete(instances).where(instances.c.uid == bindparam("b_uid"), instances.c.id == bindparam("b_id"))
 )
@@ -91,7 +91,7 @@ _tail_names = prepared(_tails_of.with_only_columns(log_tails.c.instance))
 _drop_tail = prepared(
     delete(log_tails).where(log_tails.c.uid == bindparam("u"), log_tails.c.instance == bindparam("i"))
 )
-_drop_tails = prepared(delete(log_tails).where(log_tails.c.uid == bindparam("u")))
+_drop_tails = prepared(delete(log_tails).where(log_tails.c.uid == bindparam("u")), single_row=False)
 _put_tail = insert(log_tails)
 _upsert_tail = prepared(
     _put_tail.on_conflict_do_update(
@@ -203,8 +203,8 @@ def put_instance(tx: Tx, instance: Instance) -> None:
 
 def drop_instances(tx: Tx, uid: str) -> None:
     """Delete the instances and log tails of a deleted job."""
-    tx.write(_drop_instances, {"b_uid": uid})
-    tx.write(_drop_tails, {"u": uid})
+    tx.defer(_drop_instances, {"b_uid": uid})
+    tx.defer(_drop_tails, {"u": uid})
 
 
 def put_log_tail(tx: Tx, tail: LogTail) -> None:

@@ -14,9 +14,8 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Spec, Status, Unchanged
 from rmctl.resources.values import changed
-from rmctl.store import changes, events, queue, referrers
+from rmctl.store import changes, effects, events, queue, referrers
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.tables import workflow_runs as runs_table
 from rmctl.store.db.transaction import Tx
@@ -51,12 +50,8 @@ _ref_by_uid = prepared(
     select(table.c.kind, table.c.name, table.c.project, table.c.deletion_timestamp).where(table.c.uid == bindparam("u"))
 )
 _version = prepared(select(table.c.resource_version).where(table.c.uid == bindparam("u")))
-_has_children = prepared(select(exists().where(table.c.owner == bindparam("o"))))
 _has_active_runs = prepared(
     select(exists().where(runs_table.c.uid == bindparam("u"), runs_table.c.completed_at.is_(None)))
-)
-_has_open_effects = prepared(
-    select(exists().where(effects_table.c.uid == bindparam("u"), effects_table.c.completed_at.is_(None)))
 )
 KEY_PREFIX = "x-"
 """The name prefix for resources whose key is not a valid name."""
@@ -206,15 +201,7 @@ def replace_status(
     Conditions are merged with the stored ones, and their transition times are set here. Finalizers cannot be added to
     a resource that is being deleted.
     """
-    status = status_to_store(resource, status)
-    stamped = status.model_copy(
-        update={
-            "observed_generation": resource.generation,
-            "conditions": conditions.merge(
-                resource.status.conditions, status.conditions, generation=resource.generation, now=tx.now
-            ),
-        }
-    )
+    stamped = _stamped(tx, resource, status)
     new_finalizers = resource.finalizers if finalizers is None else _allowed_finalizers(resource, finalizers)
     texts = texts_of(resource, stamped)
     if new_finalizers == resource.finalizers and texts.status_text == with_texts(resource).texts.status_text:
@@ -229,6 +216,12 @@ def replace_status(
         if delay is not None:
             enqueue_by_uid(tx, resource.owner, delay)
     return stored
+
+
+def _stamped(tx: Tx, resource: AnyResource, status: Status | Unchanged | None) -> Status:
+    status = status_to_store(resource, status)
+    merged = conditions.merge(resource.status.conditions, status.conditions, generation=resource.generation, now=tx.now)
+    return status.model_copy(update={"observed_generation": resource.generation, "conditions": merged})
 
 
 def status_to_store(resource: AnyResource, status: Status | Unchanged | None) -> Status:
@@ -326,12 +319,36 @@ def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
     """
     if resource.deletion_timestamp is None or resource.finalizers:
         return False
-    if tx.execute(_has_children, {"o": resource.uid}).scalar_one():
+    if _has_dependents(tx, resource):
         return False
-    if tx.execute(_has_open_effects, {"u": resource.uid}).scalar_one():
+    _remove(tx, resource)
+    return True
+
+
+def finalize(tx: Tx, resource: AnyResource, status: Status | Unchanged | None) -> bool:
+    """Remove a resource that is being deleted, in place of the status write that would drop its last finalizer.
+
+    The DELETED revision has the final status. Returns False, without writing, if a child, run or open effect remains.
+    Raises Conflict.
+    """
+    check(tx, resource)
+    if _has_dependents(tx, resource):
         return False
-    if tx.execute(_has_active_runs, {"u": resource.uid}).scalar_one():
-        return False
+    final = with_texts(changed(resource, status=_stamped(tx, resource, status), finalizers=()))
+    tx.watches.written(tx, "status", final, resource)
+    tx.notify(ResourceWritten(final, resource))
+    _remove(tx, final)
+    return True
+
+
+def _has_dependents(tx: Tx, resource: AnyResource) -> bool:
+    if RESOURCES.has_children(tx, resource.uid) or effects.any_open(tx, resource.uid):
+        return True
+    may_have_runs = resource.ref.kind not in BUILT_IN
+    return may_have_runs and bool(tx.execute(_has_active_runs, {"u": resource.uid}).scalar_one())
+
+
+def _remove(tx: Tx, resource: AnyResource) -> None:
     generations.retain_deleted(tx, resource)
     RESOURCES.delete(tx, resource)
     tx.watches.written(tx, "removal", resource)
@@ -344,7 +361,6 @@ def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
         if owner is not None:
             queue.enqueue(tx, owner.ref)
             remove_if_free(tx, owner)
-    return True
 
 
 def drop_finalizers(tx: Tx, resource: AnyResource) -> None:

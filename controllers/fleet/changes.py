@@ -57,9 +57,9 @@ class Release:
 
     allocation_id: str
 
-    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
         """Release the allocation, and enqueue the reservation that was waiting for its job to stop, if any."""
-        released = ledger.release(tx, self.allocation_id)
+        released = ledger.release(tx, self.allocation_id, owner.uid)
         if released is not None and released.inside is not None and (released.ends_at or tx.now + 1) <= tx.now:
             other = resources.by_uid(tx, released.inside)
             if isinstance(other, Reservation) and other.awaits_jobs:

@@ -30,7 +30,7 @@ def commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: De
     except StoreError:
         resources.check(tx, resource)
         raise
-    if decision.remove and resources.request_deletion(tx, stored) is None:
+    if stored is None or (decision.remove and resources.request_deletion(tx, stored) is None):
         return
     if resources.remove_if_free(tx, stored):
         return
@@ -40,8 +40,11 @@ def commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: De
         queue.requeue(tx, claim, decision.requeue_after)
 
 
-def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource[Any, Any]:
-    """Write the decision. If the resource has changed, `commit` turns any error here into a Conflict."""
+def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource[Any, Any] | None:
+    """Write the decision, and return the resource unless it was removed.
+
+    If the resource has changed, `commit` turns any error here into a Conflict.
+    """
     for change in (*decision.changes, *decision.claims, *decision.guards):
         change.apply(tx, resource)
     for key in decision.cancel:
@@ -56,9 +59,11 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
         cited = event_ids[decision.events.index(decision.cite)]
         status = status.model_copy(update={"decision": str(cited)})
     finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in records))
+    stored: Resource[Any, Any] | None = resource
     if decision.postponed:
         resources.check(tx, resource)
-        stored = resource
+    elif resource.deleting and not finalizers and resources.finalize(tx, resource, status):
+        stored = None
     else:
         stored = resources.replace_status(tx, resource, status, finalizers=finalizers)
     for ref in decision.enqueue:

@@ -42,7 +42,7 @@ class Owns(Generic[R]):
 
     kind: type[R]
     when: Callable[[Any, R, R], bool]
-    """Called with the owner and the child's old and new state. Not consulted while the child is being deleted."""
+    """Called with the owner and the child's old and new state. Not consulted while only the child is being deleted."""
     debounce_seconds: Callable[[Any], float] = lambda _owner: 0.0
 
 
@@ -107,4 +107,5 @@ class ControllerWatches:
         owns = self._owns.get((owner.ref.kind, type(after)))
         if owns is None:
             return 0.0
-        return owns.debounce_seconds(owner) if after.deleting or owns.when(owner, before, after) else None
+        is_affected = (after.deleting and not owner.deleting) or owns.when(owner, before, after)
+        return owns.debounce_seconds(owner) if is_affected else None

@@ -197,7 +197,7 @@ class BundleStatus(Status):
     uses: tuple[Text, ...] = ()
     """The jobs whose addresses this bundle references: `db`, `shop/db` in another bundle, or `web.all` for all of an
     entry's jobs."""
-    rollout: Rollout = Rollout()
+    rollout: Rollout = Field(default_factory=Rollout)
     """The progress of the latest change."""
     images: tuple[ImagePin, ...] = ()
     """The resolved image digest for each entry that refers to its image by tag, except cron jobs."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from sqlalchemy import Integer, Row, bindparam, case, delete, func, insert, or_, select, update
@@ -159,7 +159,7 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
     Raises InsufficientCapacity with a message that names what the node lacks.
     """
     cached = ALLOCATIONS.peek(tx, allocation.uid)
-    existing = find(tx, allocation.id) if cached is None else next((a for a in cached if a.id == allocation.id), None)
+    existing = find(tx, allocation.id) if cached is None else _with_id(cached, allocation.id)
     if existing is not None:
         if existing != allocation:
             raise InsufficientCapacity(
@@ -213,17 +213,22 @@ def _in_leased_node(tx: Tx, allocation: Allocation) -> bool:
     return tx.execute(_leased, {"u": allocation.inside, "n": allocation.node}).first() is not None
 
 
-def release(tx: Tx, allocation_id: str) -> Allocation | None:
-    """Remove an allocation and free its capacity. Returns None if it does not exist."""
-    allocation = find(tx, allocation_id)
+def release(tx: Tx, allocation_id: str, likely_owner: str = "") -> Allocation | None:
+    """Remove an allocation and free its capacity. Returns None if it does not exist.
+
+    Passing the owner's UID saves a query.
+    """
+    allocation = _with_id(ALLOCATIONS.peek(tx, likely_owner) or (), allocation_id) or find(tx, allocation_id)
     if allocation is None:
         return None
     device_bookings.free(tx, allocation)
     for resource, amount in scalars(allocation):
         if amount:
-            tx.write(_release_amount, {"n": allocation.node, "r": resource, "a": amount})
-    tx.write(_free_ports, {"i": allocation.id})
-    ALLOCATIONS.remove(tx, _delete, {"i": allocation.id, "u": allocation.uid}, allocation)
+            _return_amount(tx, allocation.node, resource, amount)
+    if allocation.ports:
+        tx.write(_free_ports, {"i": allocation.id})
+    about = {"node": allocation.node, "timed": allocation.timed}
+    ALLOCATIONS.remove(tx, _delete, {"i": allocation.id, "u": allocation.uid}, allocation, about)
     _update_rollup(tx, allocation.pool, {r: (0, -a) for r, a in scalars(allocation) if a})
     tx.notify(Released(allocation, placement_log.log_release(tx, allocation.id)))
     return allocation
@@ -236,6 +241,21 @@ def prolong(tx: Tx, allocation: Allocation) -> None:
     if allocation.devices:
         windows.book_until(tx, allocation)
     tx.notify(Reserved(allocation, placement_log.log_allocation(tx, allocation)))
+
+
+def _return_amount(tx: Tx, node: str, resource: str, amount: int) -> None:
+    FREE.list(tx, node)  # fill the cache, so that the write can be deferred
+    FREE.update(
+        tx,
+        _release_amount,
+        {"n": node, "r": resource, "a": amount},
+        where=lambda free: free.resource == resource,
+        change=lambda free: FreeAmount(resource, free.amount + amount),
+    )
+
+
+def _with_id(candidates: Iterable[Allocation], allocation_id: str) -> Allocation | None:
+    return next((allocation for allocation in candidates if allocation.id == allocation_id), None)
 
 
 def check_vacant(tx: Tx, node: str) -> None:

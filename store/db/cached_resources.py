@@ -8,13 +8,13 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
 
-from sqlalchemy import bindparam, delete, insert, select, update
+from sqlalchemy import bindparam, delete, exists, insert, select, update
 
 from rmctl.resources.names import Ref
 from rmctl.store.db.cache import KEY_COLUMNS, AnyResource
 from rmctl.store.db.read_ahead import ReadSet
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import labels
+from rmctl.store.db.tables import applied, labels
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
@@ -28,6 +28,7 @@ _of_ref = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), ta
 _by_ref = prepared(select(table).where(*_of_ref), key=["kind", "project", "name"], batchable=True)
 _by_uid = prepared(select(table).where(table.c.uid == bindparam("u")), key=["uid"])
 _by_owner = prepared(select(table).where(table.c.owner == bindparam("o")).order_by(*_ORDER(table.c)), key=["owner"])
+_has_children = prepared(select(exists().where(table.c.owner == bindparam("o"))), key=["owner"])
 BY_LABEL = prepared(
     select(table)
     .join(labels, labels.c.uid == table.c.uid)
@@ -40,6 +41,10 @@ _update = prepared(update(table).where(table.c.uid == bindparam("u"), table.c.re
 _delete = prepared(delete(table).where(table.c.uid == bindparam("u")))
 _insert_label = prepared(insert(labels))
 _delete_labels = prepared(delete(labels).where(labels.c.uid == bindparam("u")), single_row=False)
+_cascaded = prepared(
+    select(labels, applied).where(labels.c.uid == bindparam("u"), applied.c.uid == bindparam("u")), key=["uid"]
+)
+"""The rows that are deleted along with a resource."""
 
 
 class CachedResources:
@@ -93,6 +98,10 @@ class CachedResources:
             tx.cache.put_list(CHILDREN, uid, tuple(child.ref for child in children))
         return children
 
+    def has_children(self, tx: Tx, uid: str) -> bool:
+        refs = tx.cache.find_list(CHILDREN, uid)
+        return bool(tx.execute(_has_children, {"o": uid}).scalar_one() if refs is None else refs)
+
     def labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[AnyResource, ...]:
         if not tx.cache.may_have_kind(kind, partial(self.kinds, tx)):
             return ()
@@ -103,6 +112,12 @@ class CachedResources:
             if len(matches) == len(rows):
                 tx.cache.put_list(LABELLED, (kind, key, value), tuple(match.ref for match in matches))
         return matches
+
+    def peek_labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[Ref, ...] | None:
+        """Return the refs of the resources with this label, or None on a cache miss."""
+        has_kind = tx.cache.may_have_kind(kind, partial(self.kinds, tx))
+        refs: tuple[Ref, ...] | None = tx.cache.find_list(LABELLED, (kind, key, value)) if has_kind else ()
+        return refs
 
     def kinds(self, tx: Tx) -> tuple[str, ...]:
         """Return the distinct kinds of all stored resources, sorted by name."""
@@ -135,10 +150,12 @@ class CachedResources:
         return True
 
     def delete(self, tx: Tx, old: AnyResource) -> None:
-        tx.write(_delete, {"u": old.uid})
+        tx.buffer.flush_for(_cascaded, {"u": old.uid})  # the buffer would write them after the deletion
+        tx.defer(_delete, {"u": old.uid}, _identity(old), certain=tx.cache.by_uid(old.uid) is not None)
         tx.cache.record_write(old.ref, None)
         for name, key in _lists_of(old):
-            tx.cache.evict_list(name, key)
+            if (refs := tx.cache.find_list(name, key)) is not None:
+                tx.cache.put_list(name, key, tuple(filter(old.ref.__ne__, refs)))
 
     def adopt(self, tx: Tx, new: AnyResource, old: AnyResource | None) -> None:
         """Update the cache for a resource whose rows were written, either by this class or by a replay."""

@@ -68,11 +68,11 @@ class CachedTable(Generic[T]):
             position = bisect_left(others, self._order(row), key=self._order)
             tx.cache.put_list(self._name, key, (*others[:position], row, *others[position:]))
 
-    def remove(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T) -> None:
+    def remove(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
         """Run a statement that is guaranteed to delete `row`, and no other."""
         key = statement.scope(values)[self._key]
         rows = self.peek(tx, key)
-        tx.defer(statement, values)
+        tx.defer(statement, values, about)
         if rows is not None:
             tx.cache.put_list(self._name, key, self._without(rows, row))
 

@@ -106,7 +106,7 @@ _images = prepared(
 _set = prepared(update(table).where(table.c.uid == bindparam("b_uid"), table.c.generation == bindparam("b_number")))
 _undo = update(table).where(table.c.uid == bindparam("b_uid"), table.c.undone_at.is_(None))
 _undo_newer = prepared(_undo.where(table.c.generation > bindparam("b_target")))
-_forget = prepared(delete(table).where(table.c.uid == bindparam("u")))
+_forget = prepared(delete(table).where(table.c.uid == bindparam("u")), single_row=False)
 _rename = prepared(update(table).where(table.c.uid == bindparam("b_uid")))
 _deleted_row = insert(deleted_table)
 _put_deleted = prepared(
@@ -117,7 +117,7 @@ _of_name = (
     deleted_table.c.project == bindparam("p"),
     deleted_table.c.name == bindparam("n"),
 )
-_find_deleted = prepared(select(deleted_table).where(*_of_name))
+_find_deleted = prepared(select(deleted_table).where(*_of_name), key=["kind", "project", "name"])
 _forget_deleted = prepared(delete(deleted_table).where(*_of_name))
 
 
@@ -265,13 +265,13 @@ def retain_deleted(tx: Tx, resource: AnyResource) -> None:
         or resource.owner is not None
         or resource.document.get("deleteAfterSeconds") is not None
     ):
-        tx.write(_forget, {"u": resource.uid})
+        tx.defer(_forget, {"u": resource.uid})
         return
     earlier = tx.execute(_find_deleted, _name(ref)).first()
     if earlier is not None:
-        tx.write(_forget, {"u": earlier.uid})
+        tx.defer(_forget, {"u": earlier.uid})
     close(tx, resource)
-    tx.write(
+    tx.defer(
         _put_deleted,
         {
             "kind": ref.kind,

@@ -22,7 +22,7 @@ from rmctl.controllers.template_rollouts import templates_to_enqueue
 from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.bundle import Bundle, BundleStatus
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
@@ -134,7 +134,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         conditions=(condition("Ready", False, "Deleting", message),),
         state="deleting",
         replica_count=bundle.spec.replica_count,
-        jobs=bundle_status.counts(view.jobs),
+        jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),
     )
     children = tuple(Delete(job.ref) for job in view.jobs if not job.deleting)
     if remaining:

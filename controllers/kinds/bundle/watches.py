@@ -16,7 +16,9 @@ from rmctl.store.db.transaction import Tx
 
 
 def affects_bundle(bundle: Bundle, before: Job, after: Job) -> bool:
-    """Ignore a first start that the bundle's status already anticipates, which saves one reconcile per job."""
+    """Ignore a first start or a final stop that the bundle's status already anticipates, to save reconciles."""
+    if bundle.deleting:
+        return before.blocker_for("Deleting") != after.blocker_for("Deleting")
     return summary_changed(bundle, before, after) and not (_is_first_start(before, after) and _awaits_starts(bundle))
 
 

@@ -5,6 +5,7 @@ The counts are machine-independent, so any increase is a real per-job regression
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -55,6 +56,28 @@ def test_a_job_costs_four_reconciles_and_few_statements(server: SingleThreadedSe
     )
     assert len(statements) / JOBS < 26
     assert not any(statement.startswith("SAVEPOINT") for statement in statements)
+
+
+def test_a_deletion_costs_four_reconciles_and_few_statements(server: SingleThreadedServer) -> None:
+    """The bundle and the job are each reconciled twice, and the last status of the bundle is part of its removal."""
+    server.wait(1.0)
+    with server.store.read() as tx:
+        head = changes.head(tx)
+    reconciles, commits = server.passes.reconcile_count, server.store.writer.commits
+    with recorded(server.store) as statements:
+        server.delete()
+    with server.store.read() as tx:
+        revisions = Counter((change.ref.kind, change.type) for change in changes.since(tx, head, limit=1000))
+    assert (server.phases(), server.store.writer.commits - commits) == ({}, 3)
+    assert server.passes.reconcile_count - reconciles == 4 * JOBS + 1, "the node is reconciled once"
+    assert {key: count / JOBS for key, count in revisions.items() if key[0] in ("bundle", "job")} == {
+        ("bundle", "MODIFIED"): 2,
+        ("bundle", "DELETED"): 1,
+        ("job", "MODIFIED"): 3,
+        ("job", "DELETED"): 1,
+    }
+    assert len(statements) / JOBS < 32
+    assert not any(sql.startswith("SAVEPOINT") for sql, _ in statements)
 
 
 def test_hot_paths_use_only_prepared_statements(server: SingleThreadedServer) -> None:
