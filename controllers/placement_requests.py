@@ -31,12 +31,15 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
+from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
 
 MODEL = "gpuModel"
+DEVICE_LIMITS = "devices.limits"
+KUBERNETES = "binding.kubernetes"
 PRICE_TOLERANCE = 1e-6
 """The tolerance for floating-point error in sums of prices."""
 SPARES: Mapping[str, SparePreference] = {"preferSpare": "prefer", "avoidSpare": "avoid", "drop": "any"}
@@ -131,6 +134,36 @@ def request_for(
         service=spec.node_service,
         holders=frozenset({f"{ref.project}/{spec.bundle}", owner_of(ref)}),
     )
+
+
+def reservation_request(resource: Reservation, now: float, excluded: Mapping[str, str] | None = None) -> Request:
+    """Build the reservation's placement request. For a gang, the request describes a single member."""
+    spec = resource.spec
+    start, end = resource.window(now)
+    return Request(
+        owner=f"{resource.project}/{resource.name}",
+        pool=spec.pool,
+        bundle=resource.name,
+        role="primary",
+        job=resource.name,
+        amounts=Amounts(spec.amounts.vcpu_milli, spec.amounts.cores, spec.amounts.memory_mib),
+        labels=capability_labels(_reservation_capabilities(spec)),
+        excluded=dict(excluded or {}),
+        exclusive=spec.lease,
+        tenant=spec.tenant,
+        devices=asks_of_devices(spec.devices),
+        lease=spec.lease,
+        start=start,
+        end=end,
+        at_once=start <= now,
+    )
+
+
+def _reservation_capabilities(spec: ReservationSpec) -> tuple[str, ...]:
+    """Return the capabilities that a node must have to host this reservation."""
+    if spec.binding == "kubernetes":
+        return (KUBERNETES,)
+    return (DEVICE_LIMITS,) if spec.devices and not spec.lease else ()
 
 
 def _drivers(*group: JobSpec) -> dict[str, str]:

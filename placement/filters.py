@@ -48,6 +48,14 @@ def may_host(request: Request, node: NodeView) -> bool:
     return all(rule(request, node, unused) is None for rule in (pin, schedulable, reserved, labels, fits, ports))
 
 
+def may_host_with_devices(request: Request, node: NodeView) -> bool:
+    """Like `may_host`, but also check the node's devices and exclusive use."""
+    if not may_host(request, node):
+        return False
+    node, unused = node.over(request), cast("PlanContext", None)
+    return exclusive(request, node, unused) is None and not devices_on(request, node, binpack=True).filter
+
+
 def _rejections(request: Request, node: NodeView, context: PlanContext) -> Iterator[Rejection]:
     node = node.over(request)
     passed = True

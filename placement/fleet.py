@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.node import Claim, NodeView, with_new_claim
 from rmctl.placement.services import Service, expected_service_claims
+from rmctl.placement.usage import PoolUsage
 
 _NO_CLAIMS: Mapping[str, Claim] = {}
 _NO_NODES: Mapping[str, str] = {}
@@ -22,8 +23,8 @@ class FleetView:
     """
 
     __slots__ = (
-        "_claims", "_claims_by_holder", "_claims_by_node", "_indexes", "_nodes", "_owners", "_pools", "revision",
-        "services",
+        "_claims", "_claims_by_holder", "_claims_by_node", "_emptied", "_indexes", "_nodes", "_owners", "_pools",
+        "_usage", "revision", "services",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -35,13 +36,15 @@ class FleetView:
         self._claims_by_holder: dict[str, Mapping[str, Claim]] = {}
         """Reservation claims, keyed by the holder that may use them."""
         self._indexes: dict[str, PoolIndex] = {}
+        self._usage: dict[str, PoolUsage] = {}
+        self._emptied: FleetView | None = None
         self.revision = 0
         self.services: tuple[Service, ...] = ()
         """The node services. See `put_services`."""
 
     def put_services(self, services: Iterable[Service]) -> None:
         """Replace the node services. Every node that a service selects sets capacity aside for it."""
-        self.services = tuple(services)
+        self.services, self._emptied = tuple(services), None
         for node in list(self._nodes.values()):
             self.put_node(node)
 
@@ -60,12 +63,16 @@ class FleetView:
         if old is not None and old.pool != node.pool:
             self._delete_node(old)
         self._store_node(new)
+        if self._emptied is not None:
+            self._emptied.put_node(node)
 
     def remove_node(self, name: str) -> None:
         """Remove a node, if present. Its claims remain until they are dropped."""
         node = self._nodes.get(name)
         if node is not None:
             self._delete_node(node)
+        if self._emptied is not None:
+            self._emptied.remove_node(name)
 
     def put_claim(self, claim: Claim) -> None:
         """Add a claim, replacing any claim with the same allocation, even on another node."""
@@ -115,6 +122,17 @@ class FleetView:
                 self.put_claim(claim)
 
     @contextmanager
+    def with_claims(self, claims: Sequence[Claim]) -> Iterator[FleetView]:
+        """Add new claims for the duration of a `with` block."""
+        for claim in claims:
+            self.put_claim(claim)
+        try:
+            yield self
+        finally:
+            for claim in claims:
+                self.drop_claim(claim.allocation)
+
+    @contextmanager
     def with_node(self, node: NodeView) -> Iterator[FleetView]:
         """Add or replace a node for the duration of a `with` block."""
         before = self.node(node.name)
@@ -154,6 +172,21 @@ class FleetView:
         if pool not in self._indexes:
             self._indexes[pool] = PoolIndex(self._pools.setdefault(pool, {}))
         return self._indexes[pool]
+
+    def usage(self, pool: str) -> PoolUsage:
+        """Return the pool's usage by project, which is built on first use and then maintained incrementally."""
+        if pool not in self._usage:
+            self._usage[pool] = PoolUsage(self._pools.setdefault(pool, {}))
+        return self._usage[pool]
+
+    def emptied(self) -> FleetView:
+        """Return the same nodes without any claims. This view is also built on first use and then maintained."""
+        if self._emptied is None:
+            self._emptied = FleetView()
+            self._emptied.put_services(self.services)
+            for node in self._nodes.values():
+                self._emptied.put_node(node)
+        return self._emptied
 
     def copy(self) -> FleetView:
         """Return an independent copy for trying out changes. The copy builds its own indexes."""
@@ -203,3 +236,5 @@ class FleetView:
         index = self._indexes.get(node.pool)
         if index is not None:
             index.touch(node.name)
+        if node.pool in self._usage:
+            self._usage[node.pool].touch(node.name)

@@ -49,6 +49,8 @@ class Claim(NamedTuple):
     """True for a node service's claim, which does not make the node count as in use."""
     estimated: bool = False
     """True if `end` comes from the time limit of a job that is already placed. The job may run past it."""
+    nominated: bool = False
+    """True for capacity that is held for a queued job, and has no allocation."""
 
     @property
     def timed(self) -> bool:

@@ -28,6 +28,11 @@ class Placed(NamedTuple):
     inside: ReservationShare | None = None
     """The reservation that the placement belongs to, if any."""
 
+    @property
+    def reservation(self) -> str | None:
+        """The uid of that reservation."""
+        return None if self.inside is None else self.inside.reservation
+
 
 class Provision(NamedTuple):
     """Launch an instance of this shape in this tier, in one of `zones`. If `zones` is empty, the tier chooses."""

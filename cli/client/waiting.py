@@ -29,7 +29,16 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
-BLOCKING_REASONS = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
+BLOCKING_REASONS = (
+    "NoFit",
+    "Queued",
+    "Provisioning",
+    "CrashLooping",
+    "Recovering",
+    "NotReady",
+    "Dropped",
+    "NodeSilent",
+)
 """Reasons on a job's Ready condition that explain why its bundle is not ready."""
 BUNDLE_LABEL = "rmctl/bundle"
 MAX_TOPICS = 4

@@ -410,6 +410,8 @@ def _placement_cells(placement: Item) -> tuple[str, str, str]:
         return (job, f"on {placement.get('node')}", outcome)
     if placement.get("answer") in ("completed", "dropped"):
         return (job, str(placement["answer"]), "unchanged")
+    if placement.get("answer") == "queued":
+        return (job, "queued", str(placement.get("sentence") or ""))
     if placement.get("node"):
         restarts = "restarts, " if placement.get("answer") == "restarts" else ""
         if placement.get("pulls"):
@@ -441,12 +443,13 @@ def _placement_details(placement: Item) -> Iterator[str]:
 
 def fits(item: Item) -> bool:
     preview = item.get("preview") or {"fits": True}
-    return bool(preview.get("fits")) and all(_is_schedulable(placement) for placement in item.get("placements") or ())
+    is_bookable = bool(preview.get("fits") or preview.get("queued"))
+    return is_bookable and all(_is_schedulable(placement) for placement in item.get("placements") or ())
 
 
 def _is_schedulable(placement: Item) -> bool:
-    """Return True if the job has a node, will get one from an elastic tier, or does not need one."""
-    is_settled = placement.get("answer") in ("placed", "provision", "completed", "dropped", "scheduled")
+    """Return True if the job has a node, will get one from an elastic tier or in its turn, or does not need one."""
+    is_settled = placement.get("answer") in ("placed", "provision", "completed", "dropped", "scheduled", "queued")
     return bool(placement.get("node") or placement.get("tier") or is_settled)
 
 

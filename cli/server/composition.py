@@ -321,7 +321,7 @@ class Server:
             plan_service=lambda tx, service, planned: preview_service(tx, service, self._manager.fleet, planned),
             criteria=self._manager.fleet.scheduling.criteria,
             preview_reservation=lambda tx, reservation, planned: preview_reservation(
-                tx, reservation, self._manager.fleet, planned.view
+                tx, reservation, self._manager.fleet, planned
             ),
             plan_spares=lambda tx, spares, planned: plan_spares(tx, spares, self._manager.fleet, planned),
             preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),

@@ -4,29 +4,40 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, insort
-from collections.abc import Hashable, Iterator
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import replace
+from functools import cache
 from itertools import count
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from rmctl.controllers.placement_requests import request_for
+from rmctl.controllers.fleet.turn import Contender, Turn, family_of
+from rmctl.controllers.placement_requests import estimated_end, request_for
 from rmctl.placement import FleetView, Request
-from rmctl.placement.filters import may_host
+from rmctl.placement.filters import may_host, may_host_with_devices
+from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.progress import QUEUED
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 
 MAX_REFRESHED = 64
 """The largest backlog in which every entry is reconciled after a round of offers, to refresh its status message."""
+NOMINEE_REASONS = (QUEUED, "Starting")
+"""The Ready reasons with which a stored nomination applies. A paused job, for example, holds nothing."""
 Pending = Job | Reservation
+Rank = tuple[Any, ...]
+"""A sort key that begins with the two elements of `_rank` that outweigh a project's share."""
 
 
 class Entry(NamedTuple):
     """A backlog entry. Entries sort by `rank`, then by arrival."""
 
-    rank: tuple[bool, int, float]
+    rank: Rank
     arrival: int
     resource: Pending
     shape: Hashable
@@ -41,12 +52,18 @@ class Backlog:
     make an offer, the backlog enqueues the job for a reconcile. If the job is still pending with the same shape
     afterwards, no other job of that shape can fit either, so the shape is blocked: it gets no more offers until new
     capacity unblocks all shapes. All state is derived from stored resources.
+
+    In a pool with `queue`, no shape spans projects, so fair share only changes the order in which shapes are visited.
     """
 
-    def __init__(self, view: FleetView, *, by_name: bool) -> None:
+    def __init__(self, view: FleetView, pool: str, *, by_name: bool) -> None:
         """Pass `by_name=True` if a plugin may reject jobs by name, in which case no two jobs are interchangeable."""
         self.job_count = 0
-        self._view = view
+        self.policy: QueuePolicy | None = None
+        self.nominees: tuple[Contender, ...] = ()
+        """The entries that have a nomination, by precedence. Never mutated, so previews may read it without a lock."""
+        self.view = view
+        self._pool = pool
         self._by_name = by_name
         self._arrivals = count()
         self._entries: dict[str, Entry] = {}
@@ -62,6 +79,7 @@ class Backlog:
         self._freed_nodes: set[str] | None = set()
         """The nodes on which allocations were released, or None if capacity was also added in some other way."""
         self._freed_bundles: set[tuple[str | None, str]] = set()
+        self._freed_projects: set[str] = set()
 
     @property
     def is_ready(self) -> bool:
@@ -71,18 +89,32 @@ class Backlog:
     def __iter__(self) -> Iterator[Pending]:
         return (entry.resource for entry in sorted(self._entries.values()))
 
+    def configure(self, policy: QueuePolicy | None) -> None:
+        """Apply the pool's `queue`, which affects every entry's shape and rank."""
+        if policy != self.policy:
+            self.policy = policy
+            for resource in list(self):
+                self.put(resource)
+
     def put(self, resource: Pending) -> None:
         """Add or update a pending resource, without changing whether its shape is blocked."""
         before = self._entries.get(resource.uid)
         shape: Hashable = resource.uid
         request = None
         if isinstance(resource, Job) and resource.uid not in self._unblocked:
-            shape, request = shape_of(resource, self._view, by_name=self._by_name)
+            shape, request = shape_of(resource, self.view, by_name=self._by_name)
+            if self.policy is not None and shape != resource.uid:
+                shape = (resource.project, shape) if self._contender(resource).nomination is None else resource.uid
         arrival = next(self._arrivals) if before is None else before.arrival
-        self._insert(Entry(_rank(resource), arrival, resource, shape, request), unblocked=shape in self._unblocked)
+        newly_queued = resource.status.queue is not None and (before is None or before.resource.status.queue is None)
+        missed_its_turn = newly_queued and self._offering and self._may_be_nominated(resource)
+        entry = Entry(self._rank_of(resource), arrival, resource, shape, request)
+        self._insert(entry, unblocked=shape in self._unblocked or missed_its_turn)
+        if self.policy is not None or self.nominees:
+            self._set_nominee(resource.uid, self._contender(resource))
 
     def _insert(self, entry: Entry, *, unblocked: bool) -> None:
-        self.drop(entry.resource.uid)
+        self._remove(entry.resource.uid)
         self._entries[entry.resource.uid] = entry
         self.job_count += isinstance(entry.resource, Job)
         insort(self._shapes.setdefault(entry.shape, []), entry)
@@ -90,6 +122,11 @@ class Backlog:
             self._unblocked[entry.shape] = self._shapes[entry.shape]
 
     def drop(self, uid: str) -> None:
+        if uid in self._entries:
+            self._remove(uid)
+            self._set_nominee(uid, None)
+
+    def _remove(self, uid: str) -> None:
         entry = self._entries.pop(uid, None)
         if entry is None:
             return
@@ -104,15 +141,124 @@ class Backlog:
         """Unblock all shapes because the pool has new capacity. `released` is the allocation that freed it, if any."""
         if not self._entries:
             return
-        self._offering, self._offer, self._unblocked = True, None, dict(self._shapes)
-        self._offered.clear()
         if released is None:
             self._freed_nodes = None
-        elif self._freed_nodes is not None:
-            self._freed_nodes.add(released.node)
+            self._start_round((), "")
+        else:
+            self._start_round((released.node,), released.owner.project)
             self._freed_bundles.add((released.owner.project, released.owner.name.partition(".")[0]))
 
-    def is_outranked(self, uid: str) -> bool:
+    def _start_round(self, freed_nodes: tuple[str, ...], freed_project: str) -> None:
+        self._offering, self._offer, self._unblocked = True, None, dict(self._shapes)
+        self._offered.clear()
+        self._freed_projects.add(freed_project)
+        if self._freed_nodes is not None:
+            self._freed_nodes.update(freed_nodes)
+
+    def recheck_nominations(self, node: str) -> None:
+        """Let the entries that are nominated on a node look for another, because it accepts fewer jobs than before."""
+        if any(node in nominee.nodes for nominee in self.nominees):
+            self._start_round((node,), "")
+
+    def _set_nominee(self, uid: str, after: Contender | None) -> None:
+        """Record an entry's nomination. Any change may free capacity, or displace another nomination."""
+        before = next((nominee for nominee in self.nominees if nominee.uid == uid), None)
+        after = None if after is None or after.nomination is None else after
+        if before == after:
+            return
+        nominees = (*(nominee for nominee in self.nominees if nominee.uid != uid), *filter(None, [after]))
+        self.nominees = tuple(sorted(nominees, key=lambda nominee: (nominee.precedence, nominee.uid)))
+        for nominee in filter(None, (before, after)):
+            self._start_round(nominee.nodes, nominee.ref.project)
+
+    def _contender(self, resource: Pending) -> Contender:
+        queued, backfills = resource.status.queue, self.policy is not None and self.policy.backfill
+        applies = queued is not None and backfills and _reason(resource) in NOMINEE_REASONS
+        family = family_of(resource.project, resource.spec) if isinstance(resource, Job) else resource.uid
+        nomination = queued.nomination if queued is not None and applies else None
+        return Contender(resource.uid, resource.ref, priority_of(resource), family, nomination)
+
+    def _may_be_nominated(self, resource: Pending) -> bool:
+        queued = resource.status.queue
+        if queued is None or queued.nomination is not None or self.policy is None or not self.policy.backfill:
+            return False
+        turn = Turn.among(self.nominees, self._contender(resource), self.policy, 0.0)
+        return turn.has_vacancy(at_limit=queued.limit is not None)
+
+    def turn(self, resource: Pending, now: float, *, in_order: bool = False) -> Turn | None:
+        """Return the resource's standing in the queue, or None if the pool has no `queue`.
+
+        Only the writer may pass `in_order`, which leaves new nominations to entries that await an offer and rank ahead.
+        """
+        if self.policy is None:
+            return None
+        may_wait = in_order and self.policy.backfill and resource.status.phase == "pending"
+        is_next = not (may_wait and self.is_behind_offers(resource, now))
+        return Turn.among(self.nominees, self._contender(resource), self.policy, now, is_next=is_next)
+
+    def _rank_of(self, resource: Pending) -> Rank:
+        """Return `_rank`. A pool with `queue` also breaks ties by stored fields, so that all servers agree."""
+        rank = _rank(resource)
+        if self.policy is None:
+            return rank
+        owner, member = (resource.spec.bundle, resource.spec.member) if isinstance(resource, Job) else ("", 0)
+        return *rank, resource.created_at, resource.project, owner, member, resource.name
+
+    def order(self, resource: Pending, now: float, added: Mapping[str, Demand] | None = None) -> Rank:
+        """Return the current sort key: priority, then share, then age. `added` is extra usage to assume, by project."""
+        return self._order(now, added)(self._rank_of(resource), resource.project)
+
+    def _order(self, now: float, added: Mapping[str, Demand] | None = None) -> Callable[[Rank, str], Rank]:
+        """Return a function that inserts a project's share into a rank. It is valid until the fleet view changes."""
+        policy = self.policy
+        if policy is None or not policy.fair_share:
+            return _without_share
+
+        @cache
+        def share(project: str) -> float:
+            extra = None if added is None else added.get(project)
+            return self.view.usage(self._pool).share(project, policy.weight_of(project), now, extra)
+
+        return lambda rank, project: (*rank[:2], share(project), *rank[2:])
+
+    def _sort_key(self, now: float) -> Callable[[list[Entry]], Rank] | None:
+        """Return the key by which shapes are visited, or None if their first entries can simply be compared."""
+        order = self._order(now)
+        return None if order is _without_share else lambda shape: order(shape[0].rank, shape[0].resource.project)
+
+    def position(self, uid: str, now: float) -> tuple[int, int] | None:
+        """Return a queued entry's position at the current shares, from 1, and the number of queued entries."""
+        entry, order = self._entries.get(uid), self._order(now)
+        if entry is None or entry.resource.status.queue is None:
+            return None
+
+        def key(other: Entry) -> Rank:
+            return order(other.rank, other.resource.project)
+
+        queued = [shape for shape in self._shapes.values() if _reason(shape[0].resource) == QUEUED]
+        return 1 + sum(bisect_left(shape, key(entry), key=key) for shape in queued), sum(map(len, queued))
+
+    def count_jobs(self) -> tuple[Counter[str], int]:
+        """Return the number of queued jobs by project, and the number of unschedulable jobs."""
+        queued, unschedulable = Counter[str](), 0
+        for shape in self._shapes.values():
+            head = shape[0].resource
+            if isinstance(head, Job) and _reason(head) == QUEUED:
+                queued[head.project] += len(shape)
+            elif isinstance(head, Job) and _is_unschedulable(head):
+                unschedulable += len(shape)
+        return queued, unschedulable
+
+    def possible_rivals(self, job: Job) -> Iterator[Entry]:
+        """Yield the first entry of each shape that lacks capacity and, at some shares, ranks ahead of the job."""
+        rank, is_fair = self._rank_of(job), self.policy is not None and self.policy.fair_share
+        for head in (shape[0] for shape in self._shapes.values()):
+            other = head.resource
+            may_lead = head.rank < rank or (is_fair and head.rank[:2] == rank[:2] and other.project != job.project)
+            if may_lead and other.uid != job.uid and _lacks_capacity(other):
+                yield head
+
+    def is_outranked(self, uid: str, now: float) -> bool:
         """Return True if the job must yield the node it found to a higher-ranked job that may also fit there.
 
         If the job fits although its shape is blocked, capacity has appeared without a notification. In that case, any
@@ -121,8 +267,15 @@ class Backlog:
         entry = self._entries.get(uid)
         if entry is None:
             return False
-        head = min(self._shapes.values())[0] if self._is_blocked(entry) else self._find_head()
-        return head is not None and head.rank < entry.rank
+        if not self._is_blocked(entry):
+            return self.is_behind_offers(entry.resource, now)
+        head = min(self._shapes.values(), key=self._sort_key(now))[0]
+        return self.order(head.resource, now) < self.order(entry.resource, now)
+
+    def is_behind_offers(self, resource: Pending, now: float) -> bool:
+        """Return True if an entry that ranks ahead of the resource is waiting for an offer."""
+        head = self._find_head(now)
+        return head is not None and self.order(head.resource, now) < self.order(resource, now)
 
     def defer(self, uid: str) -> None:
         """Schedule a separate offer for a job that found a node but had to yield to a higher-ranked job.
@@ -153,7 +306,7 @@ class Backlog:
             if missed is not None and missed.shape == self._offer.shape:
                 self._unblocked.pop(missed.shape, None)
                 self.put(missed.resource)
-        self._offer = self._find_head()
+        self._offer = self._find_head(tx.now)
         if self._offer is not None:
             self._ready_since = min(self._ready_since, tx.now)
             self._offered.add(self._offer.resource.uid)
@@ -164,22 +317,39 @@ class Backlog:
                 queue.enqueue(tx, resource.ref)
         self._reset()
 
-    def _find_head(self) -> Entry | None:
-        """Return the highest-ranked job in any unblocked shape, blocking shapes that cannot fit on the freed nodes."""
-        for entries in sorted(self._unblocked.values()):
-            if self._may_fit(entries[0]):
-                return entries[0]
-            del self._unblocked[entries[0].shape]
-        return None
+    def _find_head(self, now: float) -> Entry | None:
+        return next(self.offerable_heads(now), None) if self._unblocked else None
 
-    def _may_fit(self, entry: Entry) -> bool:
-        request = entry.request
+    def offerable_heads(self, now: float) -> Iterator[Entry]:
+        """Yield the first job of each unblocked shape in order, blocking shapes that cannot fit on the freed nodes."""
+        for entries in sorted(self._unblocked.values(), key=self._sort_key(now)):
+            if self._may_fit(entries[0], now):
+                yield entries[0]
+            else:
+                del self._unblocked[entries[0].shape]
+
+    def _may_fit(self, entry: Entry, now: float) -> bool:
+        request, job = entry.request, entry.resource
         if request is None or self._freed_nodes is None:
             return True
         if _follows_siblings(request) and (entry.resource.project, request.bundle) in self._freed_bundles:
             return True
-        nodes = (self._view.node(name) for name in self._freed_nodes)
-        return any(node is not None and may_host(request, node) for node in nodes)
+        if self.policy is not None and self._may_gain_from_queue(job, self.policy, self._freed_nodes):
+            return True
+        if isinstance(job, Job) and (end := estimated_end(job.spec, now)) is not None:
+            request = replace(request, start=now, end=end)
+        check = may_host if self.policy is None else may_host_with_devices
+        return any(node is not None and check(request, node) for node in map(self.view.node, self._freed_nodes))
+
+    def _may_gain_from_queue(self, resource: Pending, policy: QueuePolicy, freed_nodes: set[str]) -> bool:
+        """Return True if the entry may now be within its limits, or may get a nomination or a better one."""
+        if resource.project in self._freed_projects and policy.limits_of(resource.project):
+            return True
+        return not freed_nodes.isdisjoint(self._contender(resource).nodes) or self._may_be_nominated(resource)
+
+
+def _without_share(rank: Rank, _project: str) -> Rank:
+    return rank
 
 
 def _rank(resource: Pending) -> tuple[bool, int, float]:
@@ -196,9 +366,23 @@ def _rank(resource: Pending) -> tuple[bool, int, float]:
     return True, -resource.spec.priority, since
 
 
-def _reason(job: Job) -> str:
-    ready = conditions.find(job.status.conditions, "Ready")
+def priority_of(resource: Pending) -> int:
+    return -_rank(resource)[1]
+
+
+def _reason(resource: Pending) -> str:
+    ready = conditions.find(resource.status.conditions, "Ready")
     return "" if ready is None else ready.reason
+
+
+def _is_unschedulable(resource: Pending) -> bool:
+    unschedulable = conditions.find(resource.status.conditions, "Unschedulable")
+    return unschedulable is not None and unschedulable.status == "True"
+
+
+def _lacks_capacity(resource: Pending) -> bool:
+    """Return True if the entry's last placement failed, or if it is a running array that needs more slots."""
+    return resource.status.phase != "pending" or _reason(resource) == QUEUED or _is_unschedulable(resource)
 
 
 def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Request | None]:
@@ -206,12 +390,14 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
 
     Rules that refer to sibling jobs are compared as written, not resolved to nodes, so a shape never goes stale. Jobs
     that are waiting for something other than capacity are enqueued by other events, and are grouped by their reason for
-    waiting.
+    waiting. An array that has slots and needs more has a shape of its own.
     """
     status = job.status
     state = (_reason(job), status.data_node)
     unschedulable = conditions.find(status.conditions, "Unschedulable")
-    if unschedulable is None or unschedulable.reason == "NoPool" or status.observed_generation != job.generation:
+    has_missed = state[0] == QUEUED or (unschedulable is not None and unschedulable.reason != "NoPool")
+    is_growing = status.phase != "pending"
+    if not is_growing and (not has_missed or status.observed_generation != job.generation):
         return state, None
     request = request_for(job.ref, job.spec, (), view)
     own = {request.owner}
@@ -219,13 +405,14 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
     shape = (
         state,
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
+        job.spec.max_run_seconds,
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),
         (status.excluded_node, status.excluded_reason, status.refusals, status.launches, status.instance_id),
         _follows_siblings(request) and (job.project, request.bundle, request.role, request.same_zone),
         request.separate and request.separate | own,
         (by_name or bool(request.together)) and request.owner,
     )
-    return shape, None if reservations else request
+    return job.uid if is_growing else shape, None if reservations else request
 
 
 def _follows_siblings(request: Request) -> bool:

@@ -6,7 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 
 from rmctl.controllers.current_catalogs import current_catalogs
 from rmctl.controllers.expansion import BUNDLE_LABEL
+from rmctl.controllers.fleet import slot_order
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
+from rmctl.controllers.fleet.queue_totals import queue_status
+from rmctl.controllers.fleet.turn import Contender, Turn
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.placement_settings import Scheduling
@@ -16,6 +19,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
+from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
@@ -123,9 +127,28 @@ class FleetReader(Reader):
         """Return the number of pending jobs in the pool."""
         return self._fleet.backlog(pool).job_count
 
-    def is_outranked(self, job: Job) -> bool:
+    def is_outranked(self, job: Job | Reservation) -> bool:
         """Return True if a job ahead of this one in the backlog may fit on a node. Always False in a preview."""
-        return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid)
+        return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid, self.now)
+
+    def turn(self, resource: Job | Reservation) -> Turn | None:
+        """Return the resource's standing in its pool's queue, or None if the pool has no `queue`."""
+        return self._fleet.backlog(resource.spec.pool).turn(resource, self.now, in_order=self._tx.writable)
+
+    def nominees(self, pool: str) -> Sequence[Contender]:
+        """Return the pool's jobs and reservations that have a nomination."""
+        return self._fleet.backlog(pool).nominees
+
+    def queue_status(self, pool: str) -> PoolQueueStatus | None:
+        return queue_status(self._fleet.backlog(pool), pool, self.now)
+
+    def slot_allowance(self, job: Job, wanted: int) -> slot_order.Allowance:
+        """Return how many of the wanted additional slots the backlog's order and the project's limits allow."""
+        return slot_order.slot_allowance(self._fleet.backlog(job.spec.pool), job, wanted, self.now)
+
+    def yielding_slots(self, job: Job, idle: Sequence[Allocation]) -> frozenset[str]:
+        """Return the IDs of the idle slots' allocations that must be released instead of being given more tasks."""
+        return slot_order.yielding_slots(self._fleet.backlog(job.spec.pool), job, idle, self.now)
 
     def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         """Return the pool's schedulable nodes that have not connected since the server started.

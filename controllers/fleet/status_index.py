@@ -91,6 +91,10 @@ class StatusEntry(NamedTuple):
         return progress.is_finished(self.kind, self.reason)
 
     @property
+    def is_queued(self) -> bool:
+        return progress.is_queued(self.kind, self.reason)
+
+    @property
     def is_settled(self) -> bool:
         busy = self.pending or self.moving or self.waiting_since is not None
         return self.ready == "True" and not (busy or self.down or self.alertable)
@@ -145,8 +149,9 @@ class StatusSnapshot:
         return tuple(entry for entry in self.unsettled.values() if entry.is_problem(now))
 
     def changing(self) -> int:
-        """Return the number of resources that are neither ready nor finished."""
-        return sum(entry.ready != "True" and not entry.is_finished for entry in self.unsettled.values())
+        """Return the number of resources that are not ready, finished or queued."""
+        unready = (entry for entry in self.unsettled.values() if entry.ready != "True")
+        return sum(not (entry.is_finished or entry.is_queued) for entry in unready)
 
     def alertable(self, project: str | None) -> list[Problem]:
         """Return the problems in one project, or in all projects, oldest first."""
@@ -329,6 +334,7 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
         )
         for type_, condition in conditions.items()
         if (condition["status"] != "True") == (type_ in POSITIVE_CONDITIONS)
+        and not progress.is_queued(row.kind, condition["reason"])
     )
 
 

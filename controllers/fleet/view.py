@@ -135,7 +135,7 @@ class Fleet:
     def backlog(self, pool: str) -> Backlog:
         if pool not in self.backlogs:
             may_reject = any(plugin.filters or plugin.pickers or plugin.admit for plugin in self.scheduling.plugins)
-            self.backlogs[pool] = Backlog(self.view, by_name=may_reject)
+            self.backlogs[pool] = Backlog(self.view, pool, by_name=may_reject)
         return self.backlogs[pool]
 
     def copy_view(self) -> FleetView:
@@ -250,6 +250,7 @@ class Fleet:
             self._tiers[pool.name] = {tier.name: tier.kind for tier in pool.spec.tiers}
             fixed = pool.spec.fixed_tier
             self._default_tiers[pool.name] = "" if fixed is None else fixed.name
+            self.backlog(pool.name).configure(pool.spec.queue)
             self.backlog(pool.name).unblock()
             for node in self.nodes.list_all(pool.name):
                 self.touched.add(("node", node.name))
@@ -298,6 +299,7 @@ class Fleet:
                 self.touched.add(("pool", resource.spec.pool))
                 if resource.spec.provider != "agent":  # a replacement can now be launched
                     self.backlog(resource.spec.pool).unblock()
+                self.backlog(resource.spec.pool).recheck_nominations(resource.name)
             case Pool():
                 self._pools.pop(resource.name, None)
             case NodeService() if resource.name in self._services:
@@ -326,6 +328,8 @@ class Fleet:
             opened = before is None or after is None or not _became_more_restricted(before, after)
             if opened or (self._services and _is_usable(after) and not _is_usable(before)):
                 self.backlog(node.spec.pool).unblock()
+            else:
+                self.backlog(node.spec.pool).recheck_nominations(name)
 
     def _view_of(self, node: Node) -> NodeView:
         capacity = self._capacities.get(node.name, {})

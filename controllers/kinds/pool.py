@@ -32,6 +32,7 @@ from rmctl.resources.kinds.pool import (
     Tier,
     TierStatus,
 )
+from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
@@ -66,6 +67,7 @@ class PoolView:
     claimed: float = 0.0
     """Total vCPUs allocated on the pool's nodes."""
     waiting_jobs: int = 0
+    queue: PoolQueueStatus | None = None
     unknown_criteria: Sequence[str] = ()
     """Ranking criteria that no plugin provides."""
     clouds: frozenset[str] = frozenset()
@@ -102,6 +104,7 @@ class PoolController:
             ],
             claimed=reader.claimed_milli(resource.name) / 1000,
             waiting_jobs=reader.waiting_jobs(resource.name),
+            queue=reader.queue_status(resource.name),
             unknown_criteria=reader.scheduling().unknown_criteria(resource.spec),
             clouds=reader.scheduling().clouds,
             catalogs=reader.catalogs(resource.name),
@@ -140,6 +143,7 @@ class PoolController:
             claimed_capacity=view.claimed,
             total_capacity=cap,
             waiting_jobs=view.waiting_jobs,
+            queue=view.queue,
             tiers=tiers,
             spend=_spend(resource, view),
             reclaims=reclaims,
@@ -316,7 +320,8 @@ def _conditions(
     unhealthy_nodes: Silence,
     troubles: Iterable[str],
 ) -> Iterable[Condition]:
-    waiting = _describe_waiting(view.waiting_jobs)
+    queued = 0 if view.queue is None else view.queue.queued_jobs
+    waiting = _describe_waiting(view.waiting_jobs - queued)
     unconfigured = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind not in view.clouds]
     notes = (
         f"; {_tiers([tier.name for tier in unconfigured])} cannot launch instances: {_no_access(unconfigured)}"
@@ -342,6 +347,7 @@ def _conditions(
         parts = [
             counted(len(nodes), "node"),
             f"{view.claimed:g} of {cap:g} vCPU claimed",
+            *([f"{counted(queued, 'job')} queued"] if queued else []),
             *([waiting] if waiting else []),
         ]
         parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
@@ -352,7 +358,9 @@ def _conditions(
     if waiting:
         yield condition("CapacityShort", True, _shortage(pool, view, open_tiers), waiting + notes + backoffs)
     elif conditions.find(pool.status.conditions, "CapacityShort") is not None:
-        yield condition("CapacityShort", False, "HasCapacity", "no jobs are waiting")
+        yield condition(
+            "CapacityShort", False, "HasCapacity", f"no jobs are {'unschedulable' if queued else 'waiting'}"
+        )
     held = []
     if silent.exceeds(pool.spec.brake):
         held.append(f"{silent.describe(pool.name)}: none will be declared lost until some recover")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.turn import Contender
 from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, NodeView
@@ -49,6 +50,8 @@ class PlannedFleet:
     """The instances to launch, keyed by a placeholder name that no real node can have."""
     budgets: dict[str, SpendBudget] = field(default_factory=dict)
     """The budgets of the pools that would launch instances."""
+    nominees: dict[str, list[Contender]] = field(default_factory=dict)
+    """The nominations of each pool that the plan has touched, including those that the plan would add."""
     advice: tuple[int, object, Advice] | None = None
     """Cached advice for the last unschedulable job, as (view revision, cache key, advice)."""
 

@@ -23,6 +23,8 @@ from rmctl.controllers.planning.bundle_change import (
     stops_first,
 )
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
+from rmctl.controllers.planning.queue_position import describe_position
+from rmctl.controllers.planning.queue_preview import check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.controllers.supply import Supply
@@ -32,6 +34,7 @@ from rmctl.placement.explain.suggestions import Suggestion, would_fit
 from rmctl.placement.explain.trace import Trace, describe_plan, format_trace, random_candidates, trace, trace_of
 from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
+from rmctl.placement.usage import demand_of
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import Bundle
@@ -63,6 +66,8 @@ class Explanation:
     """The first command suggested in `would_fit`."""
     rejections: tuple[Rejection, ...] = ()
     """The rejected nodes, each with the first filter that rejected it."""
+    position: str = ""
+    """For a queued job, its position in the queue and what it is waiting for."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +82,7 @@ class Preview:
     tier: str | None
     sentence: str
     answer: str = "unschedulable"
-    """One of runs, completed, dropped, restarts, placed, provision, scheduled or unschedulable."""
+    """One of runs, completed, dropped, restarts, placed, provision, scheduled, queued or unschedulable."""
     would_fit: tuple[str, ...] = ()
     tree: str = ""
     missing: tuple[str, ...] = ()
@@ -113,12 +118,24 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
             for other in reader.bundle_jobs(job.spec.bundle, job.project)
             if other.uid != job.uid
         ]
-    siblings = tuple(Sibling(sibling.ref, sibling) for sibling in specs)
-    request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
+        siblings = tuple(Sibling(sibling.ref, sibling) for sibling in specs)
+        request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
+        backlog = fleet.backlog(pool.name)
+        position, turn = describe_position(backlog, job, request, tx.now), backlog.turn(job, tx.now)
+    if turn is not None and not job.spec.node_service:
+        demand = demand_of([request])
+        if too_large := turn.find_too_large(demand):
+            return Explanation(too_large.message, (), (), f"rmctl edit {job.belongs_to}")
+        if position and turn.exceeded_limit(request, demand, view):
+            return Explanation(position, (), (), position=position)
+        for claim in turn.held_claims():
+            view.put_claim(claim)
     provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
     policy = provisioner.policy
     request, result, *_ = provisioner.assign(request, view, PLANNED, full=True)
     job_trace = trace_of(result, request, view, policy)
+    if position:
+        return Explanation(job_trace.sentence, _nodes(job_trace), (), None, result.rejections, position)
     suggestions = would_fit(request, view, policy) if job_trace.outcome == "unschedulable" else ()
     command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
     return Explanation(job_trace.sentence, _nodes(job_trace), suggestions, command, result.rejections)
@@ -225,7 +242,12 @@ def _placed(
     assignment = _assign_elsewhere(request, view, provisioner, current_node) if may_overlap and current_node else None
     warnings = (stops_first(desired.spec),) if overlaps and assignment is None else ()
     preferred = min(allocated.values()) if other_image else None
-    _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
+    turn = job_turn(reader, planned, pool, ref, desired.spec, job)
+    with view.with_claims([] if turn is None or allocated else turn.held_claims()):
+        _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
+    kept_running = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
+    if turn is not None and (waiting := check_job(reader, planned, turn, request, policy, placed, job)):
+        return Preview(name, None, None, waiting.reason, waiting.answer, tree=trace_text, warnings=kept_running)
     if placed is not None and machine is not None:
         placed = placed._replace(node=planned.add(pool, machine, reader).name)
     match placed:
@@ -236,7 +258,6 @@ def _placed(
                 return Preview(
                     name, None, tier, message, "provision", tree=trace_text, machine=chosen, warnings=warnings
                 )
-            answer = "restarts" if allocated else "placed"
             within = inside.name if inside is not None else None
             candidates = random_candidates(result, policy.ranking)
             node_view = view.node(chosen)
@@ -247,7 +268,7 @@ def _placed(
                 chosen,
                 tier,
                 describe_plan(result),
-                answer,
+                "restarts" if allocated else "placed",
                 tree=trace_text,
                 reservation=within,
                 drawn=candidates,
@@ -256,7 +277,6 @@ def _placed(
             )
         case _:
             message, suggestions, missing = _advice(request, policy, planned, is_new=job is None)
-            warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
             return Preview(
                 name,
                 None,
@@ -265,7 +285,7 @@ def _placed(
                 would_fit=suggestions,
                 tree=trace_text,
                 missing=missing,
-                warnings=warnings,
+                warnings=kept_running,
             )
 
 

@@ -183,7 +183,7 @@ def _reasons(spec: NodeSpec, status: NodeStatus) -> Iterator[str]:
 
 
 def _uncommitted_claim(document: Document) -> Claim:
-    """Rebuild a claim that was in the fleet view but had not been stored yet."""
+    """Rebuild a claim that was in the fleet view but not in the ledger, such as a nomination's."""
     lists = {name: tuple(value) for name, value in document.items() if isinstance(value, list)}
     devices = tuple((device, units) for device, units in document["devices"])
     return Claim(**{**document, **lists, "amounts": Amounts(*document["amounts"]), "devices": devices})

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.turn import TooLarge
 from rmctl.controllers.fleet.view import Fleet, claim_of
+from rmctl.controllers.kinds.reservation import queueing
 from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, find_victims, occupied
 from rmctl.controllers.kinds.reservation.requests import (
     TOO_LATE,
@@ -13,10 +15,12 @@ from rmctl.controllers.kinds.reservation.requests import (
     claims_inside,
     current_placements,
     policy_for,
-    request_of,
     unschedulable_message,
 )
 from rmctl.controllers.messages import missing_pool
+from rmctl.controllers.placement_requests import reservation_request
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
+from rmctl.controllers.planning.queue_preview import enqueue, reservation_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request, Unschedulable
 from rmctl.placement.amounts import SCALE
@@ -33,16 +37,16 @@ from rmctl.store.db.transaction import Tx
 MAX_CANDIDATES = 10
 
 
-def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: FleetView) -> Document:
+def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, planned: PlannedFleet) -> Document:
     """Preview where the reservation would be booked.
 
-    The result has the form {fits, candidates: [{node, atoms, score}], reason?, preemptible?}. Candidates are listed
-    best first, and ties are not broken at random. For a gang, there is one candidate per member. A reservation that is
-    already booked stays on its nodes if it still fits there.
+    The result has the form {fits, candidates: [{node, atoms, score}], reason?, queued?, preemptible?}. Candidates are
+    listed best first, and ties are not broken at random. For a gang, there is one candidate per member. A reservation
+    that is already booked stays on its nodes if it still fits there.
 
-    The previewed booking is added to `scratch`, a copy of the fleet view, so that later previews take it into account.
+    The previewed booking or nomination is added to `planned`, so that later previews take it into account.
     """
-    reader = PlanReader(tx, fleet)
+    reader, scratch = PlanReader(tx, fleet), planned.view
     pool = reader.by_name(Pool, resource.spec.pool)
     if pool is None:
         return _does_not_fit(missing_pool(resource.spec.pool, "reservation"))
@@ -54,7 +58,16 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
     current, inside = current_placements(resource, held, scratch), claims_inside(resource, held, scratch)
     allocation_ids = [booking.id for booking in held]
     with scratch.without([*allocation_ids, *inside]) as view:
-        result, members = _evaluate(resource, reader, view, policy, current)
+        turn = reservation_turn(reader, planned, pool, resource)
+        with view.with_claims(queueing.held_claims(resource, turn, held)):
+            result, members = _evaluate(resource, reader, view, policy, current)
+        booking = [allocation(resource, member, number, view, tx.now) for number, member in enumerate(members)]
+        verdict = queueing.check(resource, turn, view, policy, booking=booking, current=held)
+    if isinstance(verdict, TooLarge):
+        return _does_not_fit(verdict.message)
+    if turn is not None and verdict is not None and (verdict.limit or not resource.spec.preempts):
+        reason = enqueue(planned, pool.name, turn, verdict, is_running=bool(held))
+        return result | _does_not_fit(reason) | {"queued": True}
     if members:
         for claim in allocation_ids:
             scratch.drop_claim(claim)
@@ -71,7 +84,7 @@ def _evaluate(
     current: Sequence[CurrentPlacement],
 ) -> tuple[Document, Sequence[Placed]]:
     """Return the preview document and the placements that the reservation would get."""
-    request = request_of(resource, reader.now)
+    request = reservation_request(resource, reader.now)
     staying = keep_in_place(request, view, policy, current) if current else ()
     if staying:
         return {"fits": True, "candidates": _members(staying)}, staying

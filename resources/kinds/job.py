@@ -12,6 +12,7 @@ from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, Secre
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
+from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
@@ -531,6 +532,8 @@ class JobStatus(Status):
     """The sequence number of the latest move."""
     waiting_since: Instant | None = None
     """When the job started waiting for a node."""
+    queue: QueueStatus | None = None
+    """Set while the job is queued in a pool with `queue`."""
     plans: int = 0
     """The number of failed scheduling attempts since `waitingSince`."""
     decision: str | None = None

@@ -13,6 +13,7 @@ from pydantic import Field, model_validator
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.catalog_status import CatalogStatus
+from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -389,6 +390,9 @@ class PoolSpec(Spec):
     """Limits on launching instances."""
     health: Health = Health()
     """Health thresholds for nodes and devices."""
+    queue: QueuePolicy | None = None
+    """Backfill, fair share and project limits. If set, even to `{}`, a job that would fit on an empty node is reported
+    as queued rather than as unschedulable."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -498,6 +502,8 @@ class PoolStatus(Status):
     """The allocatable CPU capacity of all nodes, in vCPUs."""
     waiting_jobs: int = 0
     """The number of jobs that are waiting for a node."""
+    queue: PoolQueueStatus | None = None
+    """The state of the queue, if `spec.queue` is set."""
     tiers: tuple[TierStatus, ...] = ()
     """The state of each tier."""
     spend: Spend | None = None
@@ -533,6 +539,7 @@ def broken_pool_rules(document: Mapping[str, Any]) -> Iterator[BrokenRule]:
     ranking = document.get("ranking")
     if isinstance(ranking, dict):
         yield from _ranking(ranking.get("levels"))
+    yield from broken_queue_rules(document.get("queue"))
 
 
 def _ranking(levels: object) -> Iterator[BrokenRule]:

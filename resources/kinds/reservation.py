@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.instants import MAX_TIMESTAMP, OUT_OF_RANGE
+from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Spec, Status
@@ -137,6 +138,8 @@ class ReservationStatus(Status):
     """The generation of the spec that `allocations` reflects."""
     waiting_since: Instant | None = None
     """When the reservation started waiting for capacity."""
+    queue: QueueStatus | None = None
+    """Set while the reservation is queued in a pool with `queue`."""
 
 
 def name_within(project: str, other: Ref) -> str:

@@ -21,5 +21,6 @@ CONDITION_NAMES = frozenset(
     Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
     CatalogDegraded LookupFailed NoMatchingTypes TasksFailed
     Complete TimeLimit
+    ProjectLimit Queued
     """.split()
 )

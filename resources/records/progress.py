@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+QUEUED = "Queued"
+"""The Ready reason of a job, bundle or reservation that is waiting its turn in a pool with `queue`."""
 FINISHED: Mapping[str, frozenset[str]] = {
     "reservation": frozenset({"Expired"}),
     "migration": frozenset({"Done", "Aborted", "Lost"}),
@@ -16,20 +18,27 @@ A partial drain is not finished, because its node stays cordoned until an operat
 interruption whose jobs have moved, because the instance still exists.
 """
 IN_PROGRESS: Mapping[str, frozenset[str]] = {
-    "reservation": frozenset({"NotYet"}),
+    "job": frozenset({QUEUED}),
+    "bundle": frozenset({QUEUED}),
+    "reservation": frozenset({"NotYet", QUEUED}),
     "migration": frozenset(
         {"Pending", "Placing", "Preparing", "StartingTarget", "AwaitingTarget", "Cutover", "StoppingSource"}
     ),
     "drain": frozenset({"Migrating", "Terminating"}),
     "interruption": frozenset({"Draining"}),
 }
-"""The Ready reasons that indicate work in progress, by kind. This includes a reservation that has not started yet."""
+"""The Ready reasons that indicate work in progress, by kind. This includes waiting in a queue or for a start time."""
 NONE: frozenset[str] = frozenset()
 
 
 def is_finished(kind: str, reason: str) -> bool:
     """Return True if the resource has finished, and is therefore omitted from listings."""
     return reason in FINISHED.get(kind, NONE)
+
+
+def is_queued(kind: str, reason: str) -> bool:
+    """Return True if the resource is waiting its turn. Custom kinds may use the same reason for something else."""
+    return reason == QUEUED and reason in IN_PROGRESS.get(kind, NONE)
 
 
 def is_problem(kind: str, status: str, reason: str) -> bool:

@@ -296,7 +296,10 @@ class ElasticFleet:
             return preview_drain(tx, [node], DrainSpec(node=node), self.manager.fleet)
 
     def why(self, name: str) -> Report:
-        fleet, resource = self.manager.fleet, self.get(name)
+        return self.why_of(self.get(name))
+
+    def why_of(self, resource: Any) -> Report:
+        fleet = self.manager.fleet
         with self.store.read() as tx:
             plan = explain(tx, resource, fleet, 0.0) if isinstance(resource, Job) else None
             return build_report(tx, resource, Sources(plan, partial(preview_drain, fleet=fleet)))

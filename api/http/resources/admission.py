@@ -89,7 +89,7 @@ def preview_admission(
                 item["preview"] = reservation_preview = services.preview_reservation(tx, reservation, scratch)
                 if caller.is_limited:  # hide other projects' reservations, which the caller cannot preempt
                     reservation_preview.pop("preemptible", None)
-                if not reservation_preview.get("fits", True):
+                if not reservation_preview.get("fits", True) and not reservation_preview.get("queued"):
                     unplaceable.append(
                         {**_ref_document(reservation.ref), "reason": reservation_preview.get("reason", "")}
                     )

@@ -15,12 +15,13 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
+from rmctl.resources.records.progress import QUEUED
 
 STALLED_REASONS = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
 NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
 """Reasons that mean a job needs operator action. The job resumes automatically once the problem is fixed."""
-REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused")
+REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused", QUEUED)
 """Job reasons that propagate to the bundle, most severe first."""
 BUNDLE_REASONS = {"NotReady": "Recovering", "Broken": "Recovering"}
 COMPLIANT_MESSAGE = "both replicas comply with the policy"
@@ -135,7 +136,7 @@ def _failed_runs(jobs: Sequence[Job]) -> str:
 def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
     breaks = reason == "CrashLooping" and any(map(_next_exit_breaks, jobs))
     text = "; one more exit will break the bundle" if breaks else ""
-    if reason == "NoFit" and plan.progress and not plan.backup_problem:
+    if reason in ("NoFit", QUEUED) and plan.progress and not plan.backup_problem:
         text += f"; {plan.progress}"
     if plan.backup_problem:
         text += f"; the primary keeps its old spec until the backup is ready: {plan.backup_problem}"
@@ -155,7 +156,8 @@ def deletion_hint(jobs: Sequence[Job]) -> str:
 def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[JobSpec] = ()) -> Condition | None:
     """Return whether all essential jobs of at least one replica are running, or None if no job should be running.
 
-    An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created.
+    An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created. The
+    result is also None while the bundle is only waiting its turn in a queue.
     """
     relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.is_cron]
     replicas = {
@@ -172,7 +174,20 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     unknown = [role for role, needed in complete.items() if all(any(map(_may_run, jobs)) for jobs in needed)]
     if unknown:
         return condition("Available", None, "NoCopyRunning", f"the state of the {unknown[0]} replica is unknown")
+    if any(map(_awaits_its_turn, relevant)) and all(map(_is_on_its_way, relevant)):
+        return None
     return condition("Available", False, "NoCopyRunning", "no replica is fully running")
+
+
+def _awaits_its_turn(job: Job) -> bool:
+    """Return True if the job is queued, unless it is a service that has run before, which makes the wait an outage."""
+    return _reason(job) == QUEUED and (job.spec.runs_to_completion or not job.status.ever_ran)
+
+
+def _is_on_its_way(job: Job) -> bool:
+    """Return True if the job is running, is queued, or has yet to start for the first time and could do so."""
+    is_new = not job.status.ever_ran and job.status.last_exit is None and _reason(job) != "NoFit"
+    return is_serving(job) or _awaits_its_turn(job) or is_new
 
 
 def stalled_condition(

@@ -42,8 +42,8 @@ class DecisionBuilder(Builder[JobStatus]):
         now = whole_milliseconds(facts.now)  # the precision with which a status stores instants
         states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
         status = after_clock_change(job.status, facts.clock_set_at, now)
-        if status.deferred is not None or status.blocker is not None:  # recomputed by every reconcile
-            status = updated(status, deferred=None, blocker=None)
+        if status.deferred is not None or status.blocker is not None or status.queue is not None:
+            status = updated(status, deferred=None, blocker=None, queue=None)  # recomputed by every reconcile
         return cls(job, view, facts, states, now=now, status=status)
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.disruption import Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import colocation, exits, instances, launches, move_steps, permits
+from rmctl.controllers.kinds.job import colocation, exits, instances, launches, move_steps, permits, queueing
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
@@ -182,7 +182,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
         request = changed(request, pin=None)  # leaving the node matters more than the destination
         assignment = provisioner.assign(request, fleet, identity, seed=seed, first=MAX_RANKED_IN_SUMMARY)
     if assignment.placed is not None:
-        return assignment
+        return queueing.limit_problem(builder, request, fleet, assignment.placed) or assignment
     rejections = () if request.pin is None else plan(request, fleet, provisioner.policy).rejections
     pinned = next(
         (f"{rejection.node} {rejection.text}" for rejection in rejections if rejection.node == request.pin), ""

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from rmctl.controllers import current_catalogs
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job import colocation, instances, launches, messages, running
+from rmctl.controllers.fleet.turn import TooLarge
+from rmctl.controllers.kinds.job import colocation, instances, launches, messages, queueing, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.idle import decide_if_idle
@@ -25,7 +26,7 @@ from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_st
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.provisioner import Assignment
+from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.placement import (
     CONTAINER,
     FleetView,
@@ -44,6 +45,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
@@ -64,11 +66,12 @@ TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Placement filters that a rejected node may satisfy later, without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
-NO_PROGRAM = "noProgram"
+NO_PROGRAM, OVER_LIMIT = "noProgram", "overProjectLimit"
 PLACEMENT_FAILURES = {
     NO_CAPACITY: "is unschedulable: no node in its pool fits",
     NOT_ADMITTED: "is unschedulable: a placement plugin rejected it",
     NO_PROGRAM: "is unschedulable: every node that fits has rejected its start",
+    OVER_LIMIT: "is unschedulable: it needs more than its project's limit",
 }
 """The PlacementFailed event message for each code. Details are omitted so that repeats can be deduplicated."""
 
@@ -138,7 +141,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
     waiting = builder.with_status(
         **{
             name: getattr(pending, name)
-            for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "node")
+            for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "queue", "node")
         },
         instance_id=claim.instance,
         observed_generation=pending.observed_generation,
@@ -163,7 +166,8 @@ def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition("Ready", False, "Starting", "is waiting for agents to connect after a server start")
-    return _pending(builder).report(ready, next_reconcile=builder.now + AGENT_POLL_SECONDS)
+    waiting = _pending(builder).with_status(queue=builder.job.status.queue)  # a nomination survives the restart
+    return waiting.report(ready, next_reconcile=builder.now + AGENT_POLL_SECONDS)
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
@@ -227,17 +231,22 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
-        if request.pin is None and (preferred := _preferred_node(builder)):
-            pinned = changed(request, pin=preferred)
-            request = pinned if plan(pinned, fleet, policy).placed else request
-        identity = launches.identity(builder, status.attempt)
-        assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
+        with queueing.holding(builder, fleet):
+            assignment = _assign(builder, provisioner, request, fleet)
+        verdict = queueing.check(builder, [request], fleet, policy, assignment.placed)
+        if isinstance(verdict, QueueStatus):
+            return queued(builder, verdict)
         payload = summary(assignment.plan, policy.ranking).to_dict()
         payload["drawn"] = list(random_candidates(assignment.plan, policy.ranking))
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
         payload["replay"] |= {} if assignment.request.pin is None else {"pin": assignment.request.pin}
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
-        if not isinstance(result := assignment.plan.answer, Unschedulable):
+        if builder.view.turn is not None and (held := queueing.held_claims(builder)):
+            payload["replay"]["ahead"] = [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held]
+        if isinstance(verdict, TooLarge):
+            payload = {"outcome": "unschedulable", "sentence": verdict.message}
+            failure = _Failure(OVER_LIMIT, "ProjectLimit", verdict.message)
+        elif not isinstance(result := assignment.plan.answer, Unschedulable):
             failure = None
         elif _is_over_limit(builder, request, fleet, unlimited.policy):
             failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
@@ -254,6 +263,26 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
                 result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
+
+
+def _assign(builder: DecisionBuilder, provisioner: Provisioner, request: Request, fleet: FleetView) -> Assignment:
+    if request.pin is None and (preferred := _preferred_node(builder)):
+        pinned = changed(request, pin=preferred)
+        request = pinned if plan(pinned, fleet, provisioner.policy).placed else request
+    identity = launches.identity(builder, builder.status.attempt)
+    return provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
+
+
+def queued(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
+    """Report that the job is waiting its turn. The backlog enqueues it when that comes."""
+    waiting = _pending(builder).adding(enqueue=_jobs_to_enqueue(builder, only_untried=True))
+    if _was_refused(builder):
+        return queueing.report(waiting.with_status(**NO_EXCLUSION), status, builder.now + RESTART_BACKOFF_SECONDS[0])
+    return queueing.report(waiting, status, _next_plan_at(builder))
+
+
+def _was_refused(builder: DecisionBuilder) -> bool:
+    return builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
 
 
 def _preferred_node(builder: DecisionBuilder) -> str | None:
@@ -405,7 +434,7 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     A node that rejected the job's start is excluded from only one attempt, since it may be the only node that fits.
     """
     code, reason, problem, stuck, rejection, needs_node = failure
-    avoided_once = builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
+    avoided_once = _was_refused(builder)
     recorded = builder.status.planned_at == builder.now
     waiting = _pending(builder).with_status(
         plans=builder.status.plans + (not recorded),

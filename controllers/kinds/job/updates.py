@@ -10,7 +10,7 @@ import math
 
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import cron, exits, messages, move_start, moves, permits
+from rmctl.controllers.kinds.job import cron, exits, messages, move_start, moves, permits, queueing
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
@@ -196,6 +196,9 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
         launches = launch_blocked_clause(request, fleet, policy) if isinstance(result.answer, Unschedulable) else ""
+        placed = result.answer if isinstance(result.answer, Placed) else None
+        if over_limit := queueing.limit_problem(builder, request, fleet, placed):
+            return None, over_limit
     if isinstance(result.answer, Placed):
         return result.answer.node, ""
     if isinstance(result.answer, Provision) and not refusals:  # a new instance could not pull the image either

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.turn import Turn
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import SiblingSpec
@@ -140,6 +141,8 @@ class JobView:
     """The number of jobs in the pool that are waiting for a node."""
     outranked: bool = False
     """The job is pending, and a job ahead of it in the backlog may fit."""
+    turn: Turn | None = None
+    """The job's standing in its pool's queue. None if the pool has no `queue`, and for a node service."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -191,6 +194,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
         waiting_jobs=reader.waiting_jobs(job.spec.pool),
         outranked=reader.is_outranked(job),
+        turn=None if job.spec.node_service else reader.turn(job),
         scheduling=reader.scheduling(),
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,

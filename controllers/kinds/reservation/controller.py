@@ -6,9 +6,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rmctl.controllers.fleet.changes import Absorb, Claiming, Preempt, Release
+from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, Claiming, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import preemption, requests
+from rmctl.controllers.fleet.turn import TooLarge, Turn
+from rmctl.controllers.kinds.reservation import preemption, queueing, requests
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
     Inline,
@@ -26,6 +27,7 @@ from rmctl.controllers.kinds.reservation.preemption import (
 )
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.controllers.queue_messages import describe_limit, describe_queued
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.placement import FleetView
@@ -35,6 +37,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.kinds.reservation import (
     RESERVATION_FINALIZER,
     Reservation,
@@ -45,6 +48,7 @@ from rmctl.resources.kinds.reservation import (
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.progress import QUEUED
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
@@ -71,6 +75,10 @@ class ReservationView:
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
     """The jobs that may use the reservation, and any jobs that are already running in it."""
+    turn: Turn | None = None
+    """The reservation's standing in its pool's queue. None if the pool has no `queue`."""
+    outranked: bool = False
+    """The pool has a `queue`, and an entry ahead of this one may fit."""
 
 
 def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
@@ -94,7 +102,10 @@ class ReservationController:
 
     def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
         allocations = tuple(reader.allocations(uid=resource.uid))
+        turn = reader.turn(resource)
         return ReservationView(
+            turn=turn,
+            outranked=turn is not None and reader.is_outranked(resource),
             pool=reader.by_name(Pool, resource.spec.pool),
             allocations=allocations,
             lost=requests.lost_nodes(reader, allocations),
@@ -177,10 +188,18 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
     with view.fleet.without(_own_claims(resource, view)) as fleet:
         backlog = _queue_with(resource, view)
         context = PlacerContext(fleet, policy, now, facts.seed, excluded, backlog, view.scheduling)
-        placer = PLACERS[Inline.id if resource.spec.preempts else view.scheduling.placer]
-        outcome = rebook_in_place(resource, placements, context) or placer.place(resource, context)
+        placer = PLACERS[Inline.id if resource.spec.preempts or view.turn else view.scheduling.placer]
+        with fleet.with_claims(queueing.held_claims(resource, view.turn, view.allocations)):
+            outcome = rebook_in_place(resource, placements, context) or placer.place(resource, context)
         if isinstance(outcome, Pending) and resource.spec.preempts:
             preemption_plan = preemption.plan_preemption(resource, context, view.occupied)
+        placed = outcome if preemption_plan is None else preemption_plan.placed
+        booking = placed.allocations if isinstance(placed, Placed) else ()
+        verdict = queueing.check(resource, view.turn, fleet, policy, booking=booking, current=view.allocations)
+    if verdict is not None:
+        return _wait_in_queue(resource, view, now, verdict)
+    if booking and view.outranked:
+        return Decision(changes=(AwaitOffer(resource.spec.pool),), requeue_after=RETRY_SECONDS, postponed=True)
     match outcome:
         case Pending() if preemption_plan is not None and all(victim.agreed for victim in preemption_plan.victims):
             return _take_over(resource, view, preemption_plan, now)
@@ -190,6 +209,30 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
             return replace(waiting, claims=outcome.claims, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, view, allocations, now))
+
+
+def _wait_in_queue(
+    resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge
+) -> Decision:
+    """Report that the reservation is queued, or is blocked by a limit. One that has a booking is never queued."""
+    turn = view.turn
+    assert turn is not None
+    if isinstance(verdict, TooLarge):
+        return _wait(resource, view, now, "ProjectLimit", verdict.message)
+    if view.allocations and verdict.limit is not None:
+        message = describe_limit(turn.project, verdict.limit, turn.limits[verdict.limit])
+        return _wait(resource, view, now, "ProjectLimit", message)
+    message = describe_queued(verdict, turn.project, turn.limits)
+    waiting = _wait(resource, view, now, "NoFit", message)
+    assert isinstance(waiting.status, ReservationStatus)
+    queued = (
+        condition("Ready", False, QUEUED, f"is queued: {message}"),
+        condition("Booked", False, QUEUED, message),
+        *filter(None, [conditions.find(waiting.status.conditions, "Preempted")]),
+    )
+    return replace(
+        waiting, status=waiting.status.model_copy(update={"conditions": queued, "queue": verdict}), events=()
+    )
 
 
 def _queue_with(resource: Reservation, view: ReservationView) -> list[Reservation]:

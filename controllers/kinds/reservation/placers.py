@@ -9,6 +9,7 @@ from typing import Protocol
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation import requests
+from rmctl.controllers.placement_requests import reservation_request
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement import Placed as Place
@@ -72,7 +73,7 @@ class Inline:
     id = "inline"
 
     def place(self, reservation: Reservation, context: PlacerContext) -> Outcome:
-        request = requests.request_of(reservation, context.now, context.excluded)
+        request = reservation_request(reservation, context.now, context.excluded)
         gang_spec = reservation.spec.gang
         result = gang(
             request,
@@ -93,7 +94,7 @@ def rebook_in_place(
     """Rebook the reservation on its current nodes. Return None if it is not booked or no longer fits there."""
     if not placements:
         return None
-    request = requests.request_of(reservation, context.now, context.excluded)
+    request = reservation_request(reservation, context.now, context.excluded)
     members = keep_in_place(request, context.fleet, context.policy, placements)
     return _placed(reservation, request, members, context) if members else None
 

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import requests
 from rmctl.controllers.kinds.reservation.placers import Inline, Placed, PlacerContext
+from rmctl.controllers.placement_requests import reservation_request
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.gang import gang
@@ -102,7 +103,7 @@ def plan_preemption(resource: Reservation, context: PlacerContext, occupied: Occ
     """Return the placement that the reservation can get by preempting others, or None if there is none."""
     if not (occupied.reservations or occupied.leaving):
         return None
-    request = requests.request_of(resource, context.now, context.excluded)
+    request = reservation_request(resource, context.now, context.excluded)
     preemption = find_victims(resource, request, context.fleet, context.policy, occupied, context.now)
     if preemption is None:
         return None

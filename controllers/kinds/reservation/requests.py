@@ -1,14 +1,14 @@
-"""Converts a reservation into a placement request, and the result into allocations."""
+"""Converts a reservation's placements into allocations, and examines the allocations that it has."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.placement_requests import asks_of_devices, policy_of
+from rmctl.controllers.placement_requests import policy_of, reservation_request
 from rmctl.controllers.placement_settings import Scheduling
-from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy, Request, capability_labels
+from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.node import Node
@@ -17,32 +17,7 @@ from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, Res
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 
-DEVICE_LIMITS = "devices.limits"
 TOO_LATE = "expired before capacity became available"
-KUBERNETES = "binding.kubernetes"
-
-
-def request_of(resource: Reservation, now: float, excluded: Mapping[str, str] | None = None) -> Request:
-    """Build the reservation's placement request. For a gang, the request describes a single member."""
-    spec = resource.spec
-    start, end = resource.window(now)
-    return Request(
-        owner=f"{resource.project}/{resource.name}",
-        pool=spec.pool,
-        bundle=resource.name,
-        role="primary",
-        job=resource.name,
-        amounts=Amounts(spec.amounts.vcpu_milli, spec.amounts.cores, spec.amounts.memory_mib),
-        labels=capability_labels(capabilities(spec)),
-        excluded=dict(excluded or {}),
-        exclusive=spec.lease,
-        tenant=spec.tenant,
-        devices=asks_of_devices(spec.devices),
-        lease=spec.lease,
-        start=start,
-        end=end,
-        at_once=start <= now,
-    )
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:
@@ -55,20 +30,13 @@ def holder_of(project: str, spec: ReservationSpec) -> str | None:
     return f"{project}/{'.'.join(names)}" if holder and len(names) in (1, 3) else None
 
 
-def capabilities(spec: ReservationSpec) -> tuple[str, ...]:
-    """Return the capabilities that a node must have to host this reservation."""
-    if spec.binding == "kubernetes":
-        return (KUBERNETES,)
-    return (DEVICE_LIMITS,) if spec.devices and not spec.lease else ()
-
-
 def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetView, now: float) -> Allocation:
     spec = resource.spec
     start, end = resource.window(now)
     amounts = Amounts(spec.amounts.vcpu_milli, spec.amounts.cores, spec.amounts.memory_mib)
     node = fleet.node(placed.node)
     if spec.lease and node is not None:
-        free = node.over(request_of(resource, now)).free
+        free = node.over(reservation_request(resource, now)).free
         amounts = Amounts(*(max(amount, 0) for amount in free))
     return Allocation(
         id=f"{resource.uid}.{resource.generation}.{number}",

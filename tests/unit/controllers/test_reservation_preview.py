@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.reservation_preview import preview_reservation
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.devices import Booking, Device
@@ -54,7 +55,9 @@ def preview(store: Store, **spec: Any) -> dict[str, Any]:
     def run_preview(tx) -> dict[str, Any]:
         reservation = resources.find(tx, ref) or resources.create(tx, ref, document)
         assert isinstance(reservation, Reservation)
-        return preview_reservation(tx, resources.replace(tx, reservation, document=document), fleet, fleet.copy_view())
+        return preview_reservation(
+            tx, resources.replace(tx, reservation, document=document), fleet, PlannedFleet(fleet.copy_view())
+        )
 
     before = fleet.view.revision
     result = store.write(run_preview)
@@ -155,7 +158,7 @@ def test_booked_reservation_previews_its_current_node(store: Store) -> None:
     booked = store.write(book)
     fleet.hydrate()
     with store.read() as tx:
-        candidates = preview_reservation(tx, booked, fleet, fleet.copy_view())["candidates"]
+        candidates = preview_reservation(tx, booked, fleet, PlannedFleet(fleet.copy_view()))["candidates"]
     assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 4)]
 
 
@@ -168,6 +171,8 @@ def test_previews_in_one_batch_share_capacity(store: Store) -> None:
     def look(tx) -> list[bool]:
         scratch = fleet.copy_view()
         reservations = [resources.create(tx, Ref("reservation", name, "default"), spec) for name in ("one", "two")]
-        return [preview_reservation(tx, reservation, fleet, scratch)["fits"] for reservation in reservations]
+        return [
+            preview_reservation(tx, reservation, fleet, PlannedFleet(scratch))["fits"] for reservation in reservations
+        ]
 
     assert store.write(look) == [True, False]

@@ -1,0 +1,129 @@
+"""The tables of `rmctl top` for nodes, pools and projects: claimed capacity, the scarcest resource, and shares."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from rmctl.cli.views.wire import Document, integer, metadata, spec, status
+from rmctl.resources.quantities import format_milli, format_number
+
+Row = tuple[str, ...]
+RESOURCES = ("vcpu", "gpu", "memory")
+"""The candidates for the scarcest resource. The first one wins a tie."""
+
+
+class Claimed(NamedTuple):
+    amount: float = 0.0
+    capacity: float = 0.0
+
+    @property
+    def fraction(self) -> float:
+        return self.amount / self.capacity if self.capacity else 0.0
+
+    def __str__(self) -> str:
+        return f"{format_number(self.amount)} of {format_number(self.capacity)}"
+
+
+def node_table(nodes: Sequence[Document]) -> list[Row]:
+    """Return the header and one row per node, fullest first. GPUs are shown only if some node has any."""
+    has_gpus = any(status(node).get("gpus") for node in nodes)
+    rows: list[Row] = [("NAME", "VCPU", "", *(("GPUS", "") if has_gpus else ()), "CORES", "MEMORY", "JOBS")]
+    for node in sorted(nodes, key=lambda node: (-_scarcest([node])[1].fraction, _name(node))):
+        vcpu, gpus, cores, memory = (_claimed([node], name) for name in ("vcpu", "gpu", "cores", "memory"))
+        reported = status(node).get("capacity") or {}
+        rows.append(
+            (
+                _name(node),
+                str(vcpu) if "vcpu" in reported else "-",
+                f"{vcpu.fraction:.0%}",
+                *(_gpu_cells(gpus) if has_gpus else ()),
+                str(cores) if "cores" in reported else "-",
+                f"{memory} MiB" if "memory" in reported else "-",
+                str(len(status(node).get("jobs") or ())),
+            )
+        )
+    return rows
+
+
+def pool_table(pools: Sequence[Document], nodes: Sequence[Document]) -> list[Row]:
+    """Return the header and one row per pool, fullest first. GPUs and queues are shown only if some pool has them."""
+    has_gpus = any(status(node).get("gpus") for node in nodes)
+    has_queue = any(status(pool).get("queue") for pool in pools)
+    members = {_name(pool): [node for node in nodes if spec(node).get("pool") == _name(pool)] for pool in pools}
+    gpu_header, queue_header = ("GPUS", "") if has_gpus else (), ("QUEUED", "UNSCHEDULABLE") if has_queue else ()
+    rows: list[Row] = [("NAME", "VCPU", "", *gpu_header, "NODES", "WAITING", *queue_header, "SCARCEST")]
+    for pool in sorted(pools, key=lambda pool: (-_scarcest(members[_name(pool)])[1].fraction, _name(pool))):
+        state, (resource, scarcest) = status(pool), _scarcest(members[_name(pool)])
+        vcpu = Claimed(_number(state.get("claimedCapacity")), _number(state.get("totalCapacity")))
+        rows.append(
+            (
+                _name(pool),
+                str(vcpu),
+                f"{vcpu.fraction:.0%}",
+                *(_gpu_cells(_claimed(members[_name(pool)], "gpu")) if has_gpus else ()),
+                str(integer(state.get("nodeCount"))),
+                str(integer(state.get("waitingJobs"))),
+                *(_queue_cells(state.get("queue")) if has_queue else ()),
+                f"{resource} {scarcest.fraction:.0%}" if scarcest.amount else "-",
+            )
+        )
+    return rows
+
+
+def project_table(pools: Sequence[Document]) -> list[Row]:
+    """Return the header and one row per project in each pool with `queue`, largest share first."""
+    rows: list[Row] = [("PROJECT", "POOL", "SHARE", "WEIGHT", "GPUS", "VCPU", "MEMORY", "QUEUED")]
+    for pool in sorted(pools, key=_name):
+        projects = (status(pool).get("queue") or {}).get("projects") or ()
+        for project in sorted(projects, key=lambda project: (-_number(project.get("share")), project["name"])):
+            rows.append(  # noqa: PERF401
+                (
+                    str(project["name"]),
+                    _name(pool),
+                    f"{_number(project.get('share')):.0%}",
+                    str(integer(project.get("weight"))),
+                    _against_limit(project, "gpu"),
+                    _against_limit(project, "vcpu"),
+                    f"{_against_limit(project, 'memoryMiB')} MiB",
+                    str(integer(project.get("queuedJobs"))),
+                )
+            )
+    return rows
+
+
+def _against_limit(project: Document, resource: str) -> str:
+    amounts = ((project.get("used") or {}).get(resource, 0), (project.get("limits") or {}).get(resource))
+    return " of ".join(format_milli(round(_number(amount) * 1000)) for amount in amounts if amount is not None)
+
+
+def _gpu_cells(gpus: Claimed) -> Row:
+    return (str(gpus), f"{gpus.fraction:.0%}") if gpus.capacity else ("-", "")
+
+
+def _queue_cells(queue: Document | None) -> Row:
+    return tuple(str(integer(queue.get(name))) if queue else "-" for name in ("queuedJobs", "unschedulableJobs"))
+
+
+def _scarcest(nodes: Sequence[Document]) -> tuple[str, Claimed]:
+    return max(((name, _claimed(nodes, name)) for name in RESOURCES), key=lambda pair: pair[1].fraction)
+
+
+def _claimed(nodes: Iterable[Document], resource: str) -> Claimed:
+    """Total a resource over the nodes. An unhealthy GPU counts only while it is in use."""
+    amounts: list[dict[str, Any]] = []
+    for state in map(status, nodes):
+        if resource == "gpu":
+            gpus = state.get("gpus") or ()
+            amounts += [{**gpu, "cap": 1} for gpu in gpus if gpu.get("healthy", True) or gpu.get("reserved")]
+        else:
+            amounts.append((state.get("capacity") or {}).get(resource) or {})
+    return Claimed(*(sum(_number(amount.get(field)) for amount in amounts) for field in ("reserved", "cap")))
+
+
+def _name(item: Document) -> str:
+    return str(metadata(item).get("name"))
+
+
+def _number(value: object) -> float:
+    return float(value) if isinstance(value, int | float) and not isinstance(value, bool) else 0.0

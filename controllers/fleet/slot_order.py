@@ -1,0 +1,135 @@
+"""Applies the backlog's order and the project's limits to the slots of an array.
+
+A slot keeps its allocation from one task to the next, so the backlog never sees that capacity unless the slot yields.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.fleet.backlog import Backlog, Entry
+from rmctl.controllers.fleet.turn import Turn
+from rmctl.controllers.placement_requests import estimated_end, request_for, reservation_request
+from rmctl.placement import FleetView, NodeView, Request
+from rmctl.placement.filters import may_host_with_devices
+from rmctl.placement.reservations import reserved_shares
+from rmctl.placement.usage import Demand, demand_of
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.allocation import Allocation
+
+
+class Allowance(NamedTuple):
+    """How many slots an array may add. If `outranked`, it must await an offer before it adds more."""
+
+    slots: int
+    outranked: bool = False
+
+
+class _Rival(NamedTuple):
+    """An entry that may benefit from a slot's release, and the nodes on which that would make no difference."""
+
+    entry: Entry
+    request: Request
+    turn: Turn | None
+    is_at_limit: bool
+    fitting_nodes: frozenset[str]
+
+
+def slot_allowance(backlog: Backlog, job: Job, wanted: int, now: float) -> Allowance:
+    """Return how many of the wanted slots the project's limits allow, and that rank ahead of every waiting entry."""
+    rivals = [head for head in backlog.offerable_heads(now) if head.resource.uid != job.uid]
+    turn = backlog.turn(job, now)
+    if turn is None:
+        outranked = bool(rivals) and rivals[0].rank < backlog.order(job, now)
+        return Allowance(0, outranked=True) if outranked else Allowance(wanted)
+    request = _request_of(job, backlog.view, now)
+    demand = demand_of([request])
+    inside = next((share.inside.reservation for share in reserved_shares(request, backlog.view)), None)
+
+    def is_over_limit(slots: int) -> bool:
+        return turn.exceeded_limit(request, _times(demand, slots), backlog.view, inside=inside) is not None
+
+    def is_outranked(slots: int) -> bool:
+        added = {job.project: _times(demand, slots - 1)}
+        order = backlog.order(job, now, added)
+        return any(backlog.order(rival.resource, now, added) < order for rival in rivals)
+
+    within_limits = bisect_left(range(1, wanted + 1), True, key=is_over_limit)
+    in_order = bisect_left(range(1, within_limits + 1), True, key=is_outranked)
+    return Allowance(in_order, outranked=in_order < within_limits)
+
+
+def yielding_slots(backlog: Backlog, job: Job, slots: Sequence[Allocation], now: float) -> frozenset[str]:
+    """Return the IDs of the idle slots' allocations that must be released instead of being given more tasks.
+
+    Each slot is judged as if it, and the slots before it that yield, had already been released.
+    """
+    view, turn, until = backlog.view, backlog.turn(job, now), estimated_end(job.spec, now)
+    rivals = _find_rivals(backlog, job, {slot.node for slot in slots}, now)
+    has_limits = turn is not None and bool(turn.limits)
+    yielding: list[str] = []
+    for slot in slots:
+        node = view.node(slot.node)
+        if node is None or node.no_schedule or (slot.inside is None and _is_promised(node, turn, now, until)):
+            yielding.append(slot.id)
+        elif slot.inside is None and (rivals or has_limits):
+            with view.without([*yielding, slot.id]):
+                if _is_over_limit(job, turn, view, now) or _would_start_rival(backlog, job, rivals, slot.node, now):
+                    yielding.append(slot.id)
+    return frozenset(yielding)
+
+
+def _find_rivals(backlog: Backlog, job: Job, nodes: set[str], now: float) -> list[_Rival]:
+    view, rivals = backlog.view, []
+    for entry in backlog.possible_rivals(job):
+        resource = entry.resource
+        request = _request_of(resource, view, now) if isinstance(resource, Job) else reservation_request(resource, now)
+        turn = backlog.turn(resource, now)
+        fitting = frozenset(name for name in nodes if _may_host(request, view, name))
+        rivals.append(_Rival(entry, request, turn, _exceeds_limit(request, turn, view), fitting))
+    return rivals
+
+
+def _is_promised(node: NodeView, turn: Turn | None, now: float, until: float | None) -> bool:
+    """Return True if a nomination or a reservation begins on the node before a refilled slot would end.
+
+    Reservations are booked around slots that have no end, so they concern only arrays with a time limit.
+    """
+    if turn is not None and any(claim.node == node.name and claim.overlaps(now, until) for claim in turn.held_claims()):
+        return True
+    starts = (claim.start for claim in node.claims.values() if claim.start is not None)
+    return until is not None and any(now < start < until for start in starts)
+
+
+def _is_over_limit(job: Job, turn: Turn | None, view: FleetView, now: float) -> bool:
+    return turn is not None and bool(turn.limits) and _exceeds_limit(_request_of(job, view, now), turn, view)
+
+
+def _would_start_rival(backlog: Backlog, job: Job, rivals: Sequence[_Rival], node: str, now: float) -> bool:
+    """Return True if the release removes the obstacle of an entry that ranks ahead: its limit, or a full node."""
+    view, order = backlog.view, backlog.order(job, now)
+    return any(
+        backlog.order(rival.entry.resource, now) < order
+        and not _exceeds_limit(rival.request, rival.turn, view)
+        and (rival.is_at_limit or (node not in rival.fitting_nodes and _may_host(rival.request, view, node)))
+        for rival in rivals
+    )
+
+
+def _exceeds_limit(request: Request, turn: Turn | None, view: FleetView) -> bool:
+    return turn is not None and turn.exceeded_limit(request, demand_of([request]), view) is not None
+
+
+def _may_host(request: Request, view: FleetView, name: str) -> bool:
+    node = view.node(name)
+    return node is not None and may_host_with_devices(request, node)
+
+
+def _request_of(job: Job, view: FleetView, now: float) -> Request:
+    return request_for(job.ref, job.spec, (), view, now=now, pin=job.status.data_node)
+
+
+def _times(demand: Demand, factor: int) -> Demand:
+    return Demand({resource: amount * factor for resource, amount in demand.items()})

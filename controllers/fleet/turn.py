@@ -1,0 +1,229 @@
+"""Applies a pool's `queue` to one job or reservation: its project's limits, and the nominations ahead of it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rmctl.controllers.queue_messages import format_amount
+from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
+from rmctl.placement.nomination import fits_when_empty, forecast
+from rmctl.placement.usage import Demand, demand_of, demand_of_claim
+from rmctl.resources.intervals import Hold, peak
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueuePolicy, QueueStatus
+from rmctl.resources.names import Ref
+from rmctl.resources.quantities import milli
+
+MAX_NOMINATIONS = 8
+"""How many nominations may hold nodes in a pool. Each project may have as many again that hold only its limits."""
+
+
+class Contender(NamedTuple):
+    """A job or reservation that competes for a pool's capacity."""
+
+    uid: str
+    ref: Ref
+    priority: int
+    family: Hashable
+    """Equal for interchangeable jobs, of which only one is nominated at a time."""
+    nomination: Nomination | None = None
+
+    @property
+    def precedence(self) -> tuple[int, float]:
+        """A total order on nominations, so that no two of them wait for each other. Shares do not affect it."""
+        return -self.priority, math.inf if self.nomination is None else self.nomination.since
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return () if self.nomination is None else tuple(held.node for held in self.nomination.nodes)
+
+    def claims(self, now: float) -> Iterator[Claim]:
+        """Yield the nomination's claims. They have their own owner, so that the job does not appear to be placed."""
+        start, end = self.window(now)
+        for number, held in enumerate(() if self.nomination is None else self.nomination.nodes):
+            yield Claim(
+                f"nomination/{self.uid}/{number}",
+                held.node,
+                f"{self.ref.project}/{self.ref.name} (queued)",
+                Amounts(held.vcpu_milli, held.cores, held.memory_mib),
+                held.ports,
+                held.exclusive,
+                devices=tuple(held.devices.items()),
+                start=start,
+                end=end,
+                nominated=True,
+            )
+
+    def window(self, now: float) -> tuple[float | None, float | None]:
+        """Return when the nomination holds its capacity: from now on, indefinitely, if its start is unknown or past."""
+        nomination = self.nomination
+        if nomination is None or nomination.start is None or nomination.start <= now:
+            return None, None
+        return nomination.start, None if nomination.seconds is None else nomination.start + nomination.seconds
+
+
+class TooLarge(NamedTuple):
+    """The request alone exceeds a limit of its project, so waiting will not help."""
+
+    message: str
+
+
+@dataclass(frozen=True)
+class Turn:
+    """A contender's standing in its pool's queue at the time `now`."""
+
+    policy: QueuePolicy
+    contender: Contender
+    ahead: tuple[Contender, ...]
+    """The nominees that take precedence."""
+    now: float
+    is_next: bool = True
+    """False while an entry ahead is waiting for an offer, and therefore has the first right to a nomination."""
+
+    @classmethod
+    def among(
+        cls,
+        nominees: Iterable[Contender],
+        contender: Contender,
+        policy: QueuePolicy,
+        now: float,
+        *,
+        is_next: bool = True,
+    ) -> Turn:
+        others = (nominee for nominee in nominees if policy.backfill and nominee.uid != contender.uid)
+        ahead = tuple(nominee for nominee in others if nominee.precedence < contender.precedence)
+        return cls(policy, contender, ahead, now, is_next)
+
+    @property
+    def project(self) -> str:
+        return self.contender.ref.project
+
+    @property
+    def limits(self) -> dict[str, float]:
+        return self.policy.limits_of(self.project)
+
+    def held_claims(self) -> list[Claim]:
+        """Return the claims to add to the fleet view while placing the contender."""
+        return [claim for nominee in self.ahead for claim in nominee.claims(self.now)]
+
+    def check(
+        self,
+        requests: Sequence[Request],
+        fleet: FleetView,
+        policy: PoolPolicy,
+        *,
+        fits: bool,
+        inside: str | None = None,
+        demand: Demand | None = None,
+        replaced: Demand | None = None,
+    ) -> QueueStatus | TooLarge | None:
+        """Decide whether the contender is queued, given whether the placer found capacity for its requests.
+
+        Returns None if the placer's result stands: the contender starts, or would not fit even in an empty pool.
+        `fleet` must not contain `held_claims`. See `exceeded_limit` for `inside` and `replaced`.
+        """
+        demand = demand or demand_of(requests)
+        resource = self.exceeded_limit(requests[0], demand, fleet, inside=inside, replaced=replaced)
+        if resource is None and fits:
+            return None
+        if resource is not None and (too_large := self.find_too_large(demand)):
+            return too_large
+        if not fits and not fits_when_empty(requests, fleet, policy):
+            return None
+        nomination = self._nominate(requests, demand, fleet, policy, at_limit=resource is not None)
+        return QueueStatus(limit=resource, nomination=nomination)
+
+    def exceeded_limit(
+        self,
+        request: Request,
+        demand: Demand,
+        fleet: FleetView,
+        *,
+        inside: str | None = None,
+        replaced: Demand | None = None,
+    ) -> str | None:
+        """Return a resource whose limit the project would exceed by holding `demand` during the request's window.
+
+        `inside` is the uid of the reservation that supplies the capacity. `replaced` is what the contender gives up in
+        exchange, and `fleet` must already exclude it. A change that needs no more than that is always allowed.
+        """
+        start = self.now if request.at_once else request.start
+        for resource, limit in self.limits.items():
+            if demand[resource] <= (replaced or Demand())[resource]:
+                continue
+            holds = fleet.usage(request.pool).holds(self.project, resource, self.now, start=start)
+            holds += self._nominated_holds(resource)
+            own = Hold(demand[resource], start, request.end, inside, inside is not None)
+            if peak([*holds, own], start, request.end) > max(milli(limit), peak(holds, start, request.end)):
+                return resource
+        return None
+
+    def has_vacancy(self, *, at_limit: bool) -> bool:
+        """Return True if backfill has a nomination to spare for the contender."""
+        if at_limit:
+            rivals = [nominee for nominee in self.ahead if not nominee.nodes and nominee.ref.project == self.project]
+        else:
+            rivals = [nominee for nominee in self.ahead if nominee.nodes]
+        is_represented = self.contender.nomination is None and any(
+            nominee.family == self.contender.family for nominee in self.ahead
+        )
+        return self.policy.backfill and len(rivals) < MAX_NOMINATIONS and not is_represented
+
+    def _nominated_holds(self, resource: str) -> Iterator[Hold]:
+        for nominee in self.ahead:
+            if nominee.nomination is not None and nominee.ref.project == self.project:
+                yield Hold(milli(nominee.nomination.amounts.get(resource, 0.0)), *nominee.window(self.now))
+
+    def find_too_large(self, demand: Demand) -> TooLarge | None:
+        for resource, limit in self.limits.items():
+            if demand[resource] > milli(limit):
+                needed, allowed = format_amount(resource, demand[resource] / 1000), format_amount(resource, limit)
+                return TooLarge(f"it needs {needed}, but project {self.project} is limited to {allowed}")
+        return None
+
+    def _nominate(
+        self, requests: Sequence[Request], demand: Demand, fleet: FleetView, policy: PoolPolicy, *, at_limit: bool
+    ) -> Nomination | None:
+        """Make or refresh the nomination. At a limit, it keeps the project's later jobs from using up the limit."""
+        current, start, end = self.contender.nomination, requests[0].start or self.now, requests[0].end
+        if not requests[0].at_once or not (current or self.is_next) or not self.has_vacancy(at_limit=at_limit):
+            return None
+        latest = max((nominee.precedence[1] for nominee in self.ahead), default=0.0)
+        since = round(max(self.now, latest + 0.001), 3) if current is None else current.since
+        amounts = {resource: amount / 1000 for resource, amount in sorted(demand.items()) if amount}
+        if at_limit:
+            return Nomination(since=since, amounts=amounts)
+        with fleet.with_claims(self.held_claims()):
+            expected = forecast(requests, fleet, policy, self.contender.nodes)
+        if expected is None:
+            return None
+        return Nomination(
+            since=since,
+            amounts=amounts,
+            nodes=tuple(map(_nominated_node, expected.claims)),
+            start=None if expected.start is None else math.ceil(round(expected.start * 1000, 3)) / 1000,
+            seconds=None if end is None else round(end - start, 3),
+        )
+
+
+def family_of(project: str, spec: JobSpec) -> Hashable:
+    return project, spec.requirements, spec.node, spec.exclusive, spec.image is None, spec.max_run_seconds
+
+
+def total_demand(claims: Iterable[Claim], fleet: FleetView) -> Demand:
+    return sum((demand_of_claim(claim, fleet.node(claim.node)) for claim in claims), Demand())
+
+
+def _nominated_node(claim: Claim) -> NominatedNode:
+    return NominatedNode(
+        node=claim.node,
+        vcpu_milli=claim.amounts.capacity_milli,
+        cores=claim.amounts.cores,
+        memory_mib=claim.amounts.memory_mib,
+        devices=dict(claim.devices),
+        ports=claim.ports,
+        exclusive=claim.exclusive,
+    )

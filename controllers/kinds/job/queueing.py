@@ -1,0 +1,77 @@
+"""Applies the pool's `queue` to a job that needs a node, and reports the job as queued."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from rmctl.controllers.fleet.turn import TooLarge, total_demand
+from rmctl.controllers.fleet.view import claim_of
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.queue_messages import describe_limit, describe_queued
+from rmctl.placement import Claim, FleetView, Placed, PoolPolicy, Request
+from rmctl.placement.usage import demand_of
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.progress import QUEUED
+
+
+def held_claims(builder: DecisionBuilder) -> list[Claim]:
+    """Return the claims of the nominations that the job must respect.
+
+    A job that is restarting keeps its place, and so does a job whose co-located group has already started.
+    """
+    turn, view, spec = builder.view.turn, builder.view, builder.job.spec
+    if turn is None or not turn.ahead:
+        return []
+    is_restarting = bool(builder.ended_claims) and builder.job.status.waiting_since is None
+    group = (other.mate for other in view.siblings if other.mate.spec.job_name in spec.co_locate_with)
+    is_following = any(mate.spec.role == spec.role and view.fleet.nodes_of(mate.owner) for mate in group)
+    return [] if is_restarting or is_following else turn.held_claims()
+
+
+def holding(builder: DecisionBuilder, fleet: FleetView) -> AbstractContextManager[FleetView]:
+    """Add the nominations that the job must respect to the fleet view, for the duration of a `with` block."""
+    return nullcontext(fleet) if builder.view.turn is None else fleet.with_claims(held_claims(builder))
+
+
+def check(
+    builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, placed: Placed | None
+) -> QueueStatus | TooLarge | None:
+    """Return None if the placer's result stands, and otherwise why the job waits. Call this outside `holding`.
+
+    `requests` has one request per member of a gang, and `placed` is the first member's placement.
+    """
+    turn = builder.view.turn
+    if turn is None:
+        return None
+    replaced = total_demand(map(claim_of, builder.ended_claims), fleet)
+    inside = None if placed is None else placed.reservation
+    return turn.check(requests, fleet, policy, fits=placed is not None, inside=inside, replaced=replaced)
+
+
+def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, placed: Placed | None) -> str:
+    """Return why a running job's next instance would exceed a limit of its project, or an empty string.
+
+    `fleet` must exclude the running instance.
+    """
+    turn, claim = builder.view.turn, builder.wanted_claim
+    if turn is None or claim is None:
+        return ""
+    replaced = total_demand([claim_of(claim)], fleet)
+    inside = None if placed is None else placed.reservation
+    resource = turn.exceeded_limit(request, demand_of([request]), fleet, inside=inside, replaced=replaced)
+    return "" if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
+
+
+def report(builder: DecisionBuilder, status: QueueStatus, next_reconcile: float) -> DecisionBuilder:
+    """Report that the pending job is queued. A retry that finds nothing new writes nothing."""
+    turn = builder.view.turn
+    assert turn is not None
+    if builder.job.status.queue is None or builder.status.planned_at is None:
+        event = Event("JobUpdated", f"is queued in pool {builder.job.spec.pool}")
+        builder = builder.with_status(plans=builder.status.plans + 1, planned_at=builder.now).adding(events=(event,))
+    ready = condition("Ready", False, QUEUED, f"is queued: {describe_queued(status, turn.project, turn.limits)}")
+    queued = builder.with_status(queue=status, next_start_at=None)
+    return queued.report(ready, next_reconcile=next_reconcile, needs_capacity=True)

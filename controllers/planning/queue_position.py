@@ -1,0 +1,59 @@
+"""Describes a queued job's current position and prospects, for `why`."""
+
+from __future__ import annotations
+
+from rmctl.controllers.fleet.backlog import Backlog
+from rmctl.controllers.fleet.turn import Turn
+from rmctl.controllers.queue_messages import describe_held, format_amount
+from rmctl.placement import Claim, FleetView, Request
+from rmctl.placement.nomination import jobs_in_the_way
+from rmctl.placement.request import visible_owner_name
+from rmctl.placement.usage import demand_of
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination
+from rmctl.resources.quantities import format_milli, milli
+from rmctl.resources.records.local_times import format_local_time
+
+
+def describe_position(backlog: Backlog, job: Job, request: Request, now: float) -> str:
+    """Return text such as `2 of 38; project nlp is using 8 of its 8 gpu`, or "" if the job is not queued."""
+    position, turn = backlog.position(job.uid, now), backlog.turn(job, now)
+    if position is None or turn is None:
+        return ""
+    nomination, fleet = turn.contender.nomination, backlog.view
+    if resource := turn.exceeded_limit(request, demand_of([request]), fleet):
+        prospect = _describe_usage(turn, resource, request, fleet)
+    elif nomination is not None and nomination.nodes:
+        prospect = f"{describe_held(nomination)}; {_describe_start(nomination, request, fleet, now)}"
+    elif any(nominee.nodes for nominee in turn.ahead):
+        prospect = "waiting for capacity that is not held for other jobs"
+    else:
+        prospect = "waiting for capacity to become free"
+    return f"{position[0]} of {position[1]}; {prospect}"
+
+
+def _describe_usage(turn: Turn, resource: str, request: Request, fleet: FleetView) -> str:
+    used, limit = fleet.usage(request.pool).used(turn.project, resource, turn.now), turn.limits[resource]
+    text = f"project {turn.project} is using {format_milli(used)} of its {format_amount(resource, limit)}"
+    if used + demand_of([request])[resource] > milli(limit):
+        return text
+    return f"{text}, and the rest is held for its reservations or other queued jobs"
+
+
+def _describe_start(nomination: Nomination, request: Request, fleet: FleetView, now: float) -> str:
+    if nomination.start is not None and nomination.start <= now:
+        return "expected to start as soon as the jobs there have stopped"
+    if nomination.start is not None:
+        return f"expected start by {format_local_time(nomination.start + 59.999, now, 'UTC')} UTC"
+    endless = (claim for held in nomination.nodes for claim in _blockers(held, request, fleet) if claim.end is None)
+    blocker = next(endless, None)
+    if blocker is None:
+        return "start unknown"
+    return f"start unknown: {visible_owner_name(request, blocker.owner)} on {blocker.node} has no time limit"
+
+
+def _blockers(held: NominatedNode, request: Request, fleet: FleetView) -> list[Claim]:
+    """Return the claims of the node's jobs, beginning with those that have a nominated device."""
+    node = fleet.node(held.node)
+    jobs = [] if node is None else jobs_in_the_way(request, node)
+    return sorted(jobs, key=lambda claim: held.devices.keys().isdisjoint(dict(claim.devices)))

@@ -1,0 +1,57 @@
+"""Messages about queued jobs and reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.pool_queue import MEMORY, VCPU, Nomination, ProjectStatus, QueueStatus
+from rmctl.resources.quantities import format_milli
+
+UNITS = {VCPU: "vCPU", MEMORY: "MiB of memory"}
+MAX_NAMED_NODES = 4
+
+
+def describe_queued(status: QueueStatus, project: str, limits: Mapping[str, float]) -> str:
+    """Say what a queued resource is waiting for.
+
+    The text is stored in a status, so it omits the position and the usage, which change whenever another job starts.
+    """
+    if status.limit is not None:
+        return describe_limit(project, status.limit, limits[status.limit])
+    if status.nomination is None:
+        return "waiting for capacity to become free"
+    start = status.nomination.start
+    expected = "" if start is None else f"; expected start by {rfc3339(float(-(-start // 1)))}"
+    return describe_held(status.nomination) + expected
+
+
+def describe_limit(project: str, resource: str, limit: float) -> str:
+    return f"project {project} would exceed its limit of {format_amount(resource, limit)}"
+
+
+def describe_held(nomination: Nomination) -> str:
+    """Name the nomination's nodes and its main resource: its devices if it has any, and otherwise its CPU."""
+    names = list(dict.fromkeys(held.node for held in nomination.nodes))
+    nodes = ", ".join(names) if len(names) <= MAX_NAMED_NODES else f"{len(names)} nodes"
+    resource = min(nomination.amounts, key=lambda name: (name in UNITS, name == MEMORY), default=None)
+    if resource is None or any(held.exclusive for held in nomination.nodes):
+        return f"{nodes} {'is' if len(names) == 1 else 'are'} held for it"
+    amount = nomination.amounts[resource]
+    return f"{format_amount(resource, amount)} on {nodes} {'is' if amount == 1 else 'are'} held for it"
+
+
+def format_amount(resource: str, amount: float) -> str:
+    return f"{format_milli(round(amount * 1000))} {UNITS.get(resource, resource)}"
+
+
+def describe_use(project: ProjectStatus) -> str:
+    """Describe what a project holds, with its limits, as in `8 of 8 gpu, 12 vCPU`."""
+    parts = (
+        f"{format_milli(round(used * 1000))} of {format_amount(resource, project.limits[resource])}"
+        if resource in project.limits
+        else format_amount(resource, used)
+        for resource, used in project.used.items()
+        if used or resource in project.limits
+    )
+    return ", ".join(parts) or "nothing"

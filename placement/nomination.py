@@ -1,0 +1,176 @@
+"""Finds where and when requests that do not fit now will fit, once running jobs have ended.
+
+Each function takes one request per member of a gang, or a single request, and leaves the fleet view unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import accumulate
+from typing import NamedTuple
+
+from rmctl.placement.claims import claim_for
+from rmctl.placement.filters import may_host_with_devices
+from rmctl.placement.fleet import FleetView
+from rmctl.placement.node import Claim, NodeView
+from rmctl.placement.policy import PoolPolicy
+from rmctl.placement.request import Request
+from rmctl.placement.result import Answer, Placed, Unschedulable
+from rmctl.placement.search.search import place
+from rmctl.placement.usage import Demand, demand_of, demand_of_claim
+
+Finder = Callable[[Request, FleetView, PoolPolicy], Answer]
+NO_NODE = Unschedulable("no node would fit")
+
+
+class Forecast(NamedTuple):
+    """The claims that the requests would make. `start` is None if they have to wait for a job that has no end."""
+
+    start: float | None
+    claims: tuple[Claim, ...]
+
+
+def fits_when_empty(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
+    """Return True if the requests would fit if the pool ran only the jobs that they must join or avoid."""
+    related = frozenset[str]().union(*(request.together | request.separate for request in requests))
+    nodes = filter(None, map(fleet.node, {name for owner in related for name in fleet.nodes_of(owner)}))
+    staying = [claim for node in nodes for claim in node.claims.values() if claim.owner in related]
+    with fleet.emptied().with_claims(staying) as empty:
+        return _claim_all(requests, empty, policy, _place_now) is not None
+
+
+def forecast(
+    requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, current: Sequence[str] = ()
+) -> Forecast | None:
+    """Return the capacity to hold for the requests, or None if reservations and nominations leave none.
+
+    `current` names the node that is already held for each request. These nodes are retained, unless the requests no
+    longer fit there, or have no known start there but have one elsewhere.
+    """
+    policy = replace(policy, provisioning=False)
+    groups = [_with_its_group(request) for request in requests]
+    pinned = [replace(request, pin=request.pin or node) for request, node in zip(groups, current, strict=False)]
+    searches = [pinned, groups] if len(pinned) == len(groups) else [groups]
+    results = (find(search, fleet, policy) for find in (_at_earliest_end, _after_fewest_jobs) for search in searches)
+    return next(filter(None, results), None)
+
+
+def jobs_in_the_way(request: Request, node: NodeView) -> list[Claim]:
+    """Return the claims of the node's jobs that will make room by ending, the most useful first."""
+    related, kinds = request.together | request.separate, {ask.kind for ask in request.devices}
+
+    def usefulness(claim: Claim) -> tuple[bool, int, bool, int, str]:
+        held = demand_of_claim(claim, node)
+        blocks = claim.exclusive or not set(claim.ports).isdisjoint(request.ports)
+        devices = sum(held[kind] for kind in kinds)
+        return not blocks, -devices, claim.end is None, -claim.amounts.capacity_milli, claim.allocation
+
+    jobs = (claim for claim in node.claims.values() if not (claim.service or claim.nominated or claim.reservation))
+    return sorted((claim for claim in jobs if claim.owner not in related), key=usefulness)
+
+
+def _with_its_group(request: Request) -> Request:
+    """Return a request for unreserved capacity that claims everything that the job's co-located group needs."""
+    return replace(
+        request,
+        amounts=request.asked,
+        ports=request.asked_ports,
+        devices=request.devices + request.group_devices,
+        group_devices=(),
+        holders=frozenset(),
+    )
+
+
+def _at_earliest_end(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Forecast | None:
+    nodes = {node.name: node for request in requests for node in _candidates(request, fleet)}
+    ends = {(claim.end, name) for name, node in nodes.items() for claim in node.claims.values() if claim.end}
+    for end, name in sorted(ends):
+        if may_host_with_devices(replace(_starting_at(requests[0], end), pin=None), nodes[name]):
+            later = [_starting_at(request, end) for request in requests]
+            if claims := _claim_all(later, fleet, policy, _place_now):
+                return Forecast(end, claims)
+    return None
+
+
+def _starting_at(request: Request, start: float) -> Request:
+    """Postpone the request's time window. Jobs that have run past their end are assumed to stop at any moment."""
+    assert request.start is not None
+    start = max(start, request.start)
+    end = None if request.end is None else request.end - request.start + start
+    return replace(request, start=start, end=end, at_once=False)
+
+
+def _after_fewest_jobs(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Forecast | None:
+    claims = _claim_all(requests, fleet, policy, _place_after_fewest_jobs)
+    return Forecast(None, claims) if claims else None
+
+
+def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPolicy) -> Answer:
+    """Choose the node with the fewest jobs to wait for, and on it the devices that are free or become free first."""
+    for node in sorted(_candidates(request, fleet), key=lambda node: (_estimate_waits(request, node), node.name)):
+        jobs = [claim.allocation for claim in jobs_in_the_way(request, node)]
+        if not may_host_with_devices(request, _without(node, jobs)):
+            continue
+        for count in range(len(jobs) + 1):
+            if may_host_with_devices(request, _without(node, jobs[:count])):
+                with fleet.without(jobs[:count]):
+                    answer = _place_now(replace(request, pin=node.name), fleet, policy)
+                if isinstance(answer, Placed):
+                    return answer
+    return NO_NODE
+
+
+def _estimate_waits(request: Request, node: NodeView) -> int:
+    """Return how many of the node's jobs must end at least, judging by amounts alone."""
+    jobs = [demand_of_claim(claim, node) for claim in jobs_in_the_way(request, node)]
+    if request.exclusive:
+        return len(jobs)
+    free = demand_of_claim(Claim("", node.name, "", node.free, devices=_free_devices(node)), node)
+    missing: Demand = demand_of([request])
+    missing.subtract(free)
+    waits = [0]
+    for resource, amount in (+missing).items():
+        freed = accumulate(sorted((job[resource] for job in jobs), reverse=True))
+        waits.append(1 + sum(total < amount for total in freed))
+    return max(waits)
+
+
+def _free_devices(node: NodeView) -> tuple[tuple[str, int], ...]:
+    ids = () if node.board is None else node.board.ids
+    return tuple((device, units) for device, units in zip(ids, node.free_units, strict=True) if units > 0)
+
+
+def _without(node: NodeView, allocations: Sequence[str]) -> NodeView:
+    dropped = set(allocations)
+    return node.with_claims({key: claim for key, claim in node.claims.items() if key not in dropped})
+
+
+def _candidates(request: Request, fleet: FleetView) -> Sequence[NodeView]:
+    if request.pin is None:
+        return fleet.pool(request.pool)
+    node = fleet.node(request.pin)
+    return () if node is None else (node,)
+
+
+def _place_now(request: Request, fleet: FleetView, policy: PoolPolicy) -> Answer:
+    return place(request, fleet, policy).answer
+
+
+def _claim_all(
+    requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, find: Finder
+) -> tuple[Claim, ...] | None:
+    """Return the claims on existing nodes that the requests would make in turn, or None if any is unschedulable."""
+    claims = []
+    with ExitStack() as stack:
+        for number, request in enumerate(requests):
+            answer = find(request, fleet, policy)
+            if isinstance(answer, Unschedulable):
+                return None
+            if isinstance(answer, Placed):
+                claim = claim_for(request, answer.node, f"forecast/{number}", answer.devices)
+                claims.append(claim._replace(nominated=True))
+                if number + 1 < len(requests):
+                    stack.enter_context(fleet.with_claims(claims[-1:]))
+    return tuple(claims)

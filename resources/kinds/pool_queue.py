@@ -1,0 +1,145 @@
+"""A pool's `queue`: its settings and their validation, and the queue state of pools, jobs and reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Annotated
+
+from pydantic import AfterValidator, Field
+
+from rmctl.resources.devices import CLASS
+from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text, printable, quoted
+from rmctl.resources.names import label_problem
+from rmctl.resources.quantities import milli
+
+EVERY_PROJECT = "*"
+VCPU, MEMORY, GPU = "vcpu", "memoryMiB", "gpu"
+MISSPELLINGS = {
+    **dict.fromkeys(("cpu", "cpus", "vcpu", "vcpus", "cores"), VCPU),
+    **dict.fromkeys(("mem", "memory", "memorymb", "memorymib", "memorygib"), MEMORY),
+    **dict.fromkeys(("gpu", "gpus"), GPU),
+}
+"""Likely mistakes, in lower case. They are valid device classes, so they would otherwise silently limit nothing."""
+
+
+def _at_most_three_decimals(value: float) -> float:
+    milli(value)
+    return value
+
+
+class ProjectPolicy(Frozen):
+    """A project's weight and limits in a pool."""
+
+    weight: Annotated[Int, Field(ge=1, le=1000)] | None = None
+    """The project's relative claim on the pool under `fairShare`. Defaults to the weight of `*`, or 1."""
+    limits: dict[Text, Annotated[Number, Field(ge=0, le=1e12), AfterValidator(_at_most_three_decimals)]] = Field(
+        default_factory=dict
+    )
+    """The most that the project's jobs and reservations may hold at one time, by resource: `vcpu`, `memoryMiB`, or a
+    device class such as `gpu`. A resource that is not listed has the limit of `*`, if any."""
+
+
+NO_POLICY = ProjectPolicy()
+
+
+class QueuePolicy(Frozen):
+    """How jobs and reservations wait for a pool's capacity."""
+
+    backfill: Bool = False
+    """Hold capacity for the first jobs in the queue. Other jobs may use it only if their time limit ends first."""
+    fair_share: Bool = False
+    """Among jobs of equal priority, start those of the project with the smallest share first."""
+    projects: dict[Text, ProjectPolicy] = Field(default_factory=dict)
+    """Weights and limits by project name. The entry `*` supplies the defaults for each project."""
+
+    def weight_of(self, project: str) -> int:
+        return self.projects.get(project, NO_POLICY).weight or self.projects.get(EVERY_PROJECT, NO_POLICY).weight or 1
+
+    def limits_of(self, project: str) -> dict[str, float]:
+        return self.projects.get(EVERY_PROJECT, NO_POLICY).limits | self.projects.get(project, NO_POLICY).limits
+
+
+class NominatedNode(Frozen):
+    """The capacity that a nomination holds on one node."""
+
+    node: str
+    """The name of the node."""
+    vcpu_milli: int = 0
+    """CPU capacity, in thousandths of a vCPU."""
+    cores: int = 0
+    """The number of cores."""
+    memory_mib: Annotated[int, Field(alias="memoryMiB")] = 0
+    """The amount of memory."""
+    devices: dict[str, int] = Field(default_factory=dict)
+    """The share of each device, in thousandths, by device ID."""
+    ports: tuple[str, ...] = ()
+    """The host ports."""
+    exclusive: bool = False
+    """Whether the whole node is held."""
+
+
+class Nomination(Frozen):
+    """Capacity that backfill keeps other jobs from taking."""
+
+    since: Instant
+    """When the nomination was made. Of two nominations with equal priority, the earlier one takes precedence."""
+    amounts: dict[str, float]
+    """The part of the project's limits that is held, by resource."""
+    nodes: tuple[NominatedNode, ...] = ()
+    """The capacity that is held on nodes. Empty while the project is at its limit."""
+    start: Instant | None = None
+    """When the capacity is expected to be free. Unset if that depends on a job without a time limit."""
+    seconds: float | None = None
+    """How long the capacity will be needed from `start`. Unset without a time limit."""
+
+
+class QueueStatus(Frozen):
+    """The state of a queued job or reservation. `rmctl why` computes its position."""
+
+    limit: str | None = None
+    """The resource whose project limit it would exceed. Unset if it is waiting for free capacity."""
+    nomination: Nomination | None = None
+    """The capacity that is held for it."""
+
+
+class ProjectStatus(Frozen):
+    """A project's use of a pool."""
+
+    name: str
+    """The name of the project."""
+    share: float = 0
+    """The project's largest fraction of the pool's GPUs, vCPUs or memory, divided by its weight."""
+    weight: int = 1
+    """The project's weight."""
+    used: dict[str, float] = Field(default_factory=dict)
+    """What its jobs and active reservations hold, by resource."""
+    limits: dict[str, float] = Field(default_factory=dict)
+    """The project's limits, by resource."""
+    queued_jobs: int = 0
+    """The number of its jobs that are queued."""
+
+
+class PoolQueueStatus(Frozen):
+    """The state of a pool's queue."""
+
+    queued_jobs: int = 0
+    """The number of jobs that are waiting their turn."""
+    unschedulable_jobs: int = 0
+    """The number of jobs that could not start even if the pool were empty."""
+    projects: tuple[ProjectStatus, ...] = ()
+    """The projects that are using the pool or have queued jobs."""
+
+
+def broken_queue_rules(queue: object) -> Iterator[BrokenRule]:
+    """Check the names of projects and resources. Values of the wrong type are left to field validation."""
+    projects = queue.get("projects") if isinstance(queue, dict) else None
+    for name, project in projects.items() if isinstance(projects, dict) else ():
+        if name != EVERY_PROJECT and (problem := label_problem(str(name))):
+            yield BrokenRule("queue.projects", f'{quoted(name)} is neither "*" nor a project name: {problem}')
+        limits = project.get("limits") if isinstance(project, dict) else None
+        for resource in map(str, limits) if isinstance(limits, dict) else ():
+            meant = MISSPELLINGS.get(resource.lower(), resource)
+            if meant != resource or not CLASS.fullmatch(resource):
+                expected = f'use "{meant}"' if meant != resource else "expected vcpu, memoryMiB or a device class"
+                path = f"queue.projects.{printable(str(name))}.limits"
+                yield BrokenRule(path, f"unknown resource {quoted(resource)}: {expected}")

@@ -1,0 +1,136 @@
+"""Invariants of a pool's queue: a job starts in order, outside nominations, and within its project's limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from rmctl.resources import conditions
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
+from rmctl.resources.quantities import milli
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store.notifications import Released, Reserved
+from tests.simulation.laws import Laws
+from tests.simulation.queue_features import PROJECTS
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+SERVICE_MILLI = 500
+"""What a node may set aside for the node service."""
+CLOCK_SLACK_SECONDS = 0.002
+
+
+class QueueLaws(Laws):
+    """Judges each new allocation by the state just before it, without the server's backlog or placer."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        assert world.mix is not None
+        document = world.mix.pool.get("queue")
+        self._policy = None if document is None else QueuePolicy.model_validate(document)
+        self._known: set[str] = set()
+        self._restarting: set[str] = set()
+        """The jobs that have released an allocation in the current commit."""
+
+    def notified(self, note: object) -> None:
+        if isinstance(note, Released):
+            self._restarting.add(note.allocation.uid)
+        if self._policy is None or not isinstance(note, Reserved) or note.allocation.id in self._known:
+            return
+        claim, watcher = note.allocation, self.world.watcher
+        self._known.add(claim.id)
+        job = watcher.jobs.get(claim.uid)
+        if job is None or claim.service or not self._comes_from_queue(job):
+            return
+        self.world.counts["starts from a queue"] += job.status.queue is not None
+        others = [other for other in watcher.allocations.values() if other.id != claim.id]
+        for problem in self._problems(job, claim, others, self._policy):
+            self.world.fail(f"{job.ref} is placed on {claim.node}, {problem}")
+
+    def committed(self, notes: Sequence[object]) -> None:
+        self._restarting.clear()
+
+    def _comes_from_queue(self, job: Job) -> bool:
+        """Return False for a restart or a move, which keeps its place."""
+        is_pending = job.status.phase == "pending" and job.status.node is None
+        return is_pending and job.uid not in self._restarting
+
+    def _problems(self, job: Job, claim: Allocation, others: list[Allocation], policy: QueuePolicy) -> Iterator[str]:
+        if not _is_within_limit(job, others, policy):
+            yield f"which takes project {job.project} over its limit"
+        if job.spec.co_locate_with:
+            return
+        on_node = [other for other in others if other.node == claim.node]
+        for rival in self.world.watcher.jobs.values():
+            if rival.uid == job.uid or not _is_queued(rival):
+                continue
+            if self._intrudes(job, claim, rival, on_node):
+                yield f"inside the nomination of {rival.ref}"
+            if _order(rival, others, policy) < _order(job, others, policy) and self._fits(rival, claim.node, others):
+                yield f"although {rival.ref} is ahead of it and fits"
+
+    def _intrudes(self, job: Job, claim: Allocation, rival: Job, on_node: list[Allocation]) -> bool:
+        """Return True if the rival's nomination takes precedence, and can no longer be honored in time."""
+        nomination = _nomination(rival)
+        if nomination is None or _precedence(job) < _precedence(rival):
+            return False
+        held = sum(node.vcpu_milli for node in nomination.nodes if node.node == claim.node)
+        start = (nomination.start or 0.0) + CLOCK_SLACK_SECONDS
+
+        def lasts(allocation: Allocation) -> bool:
+            return allocation.ends_at is None or allocation.ends_at > start
+
+        needed = held + sum(allocation.capacity_milli for allocation in (claim, *on_node) if lasts(allocation))
+        return bool(held) and lasts(claim) and needed > self.world.profile.capacity_milli
+
+    def _fits(self, rival: Job, node: str, others: list[Allocation]) -> bool:
+        """Return True only if the rival certainly fits: it has no placement rules, and no nomination is in its way."""
+        assert self._policy is not None
+        assert self.world.mix is not None
+        status = rival.status
+        if rival.project not in PROJECTS or status.excluded_node or status.refusals:
+            return False
+        for other in self.world.watcher.jobs.values():
+            nomination = _nomination(other)
+            if nomination is None or other.uid == rival.uid or _precedence(other) > _precedence(rival):
+                continue
+            if other.project == rival.project or any(held.node == node for held in nomination.nodes):
+                return False
+        used = sum(other.capacity_milli for other in others if other.node == node and not other.service)
+        free = self.world.profile.capacity_milli - used - SERVICE_MILLI * (self.world.mix.service is not None)
+        return _vcpu(rival) <= free and _is_within_limit(rival, others, self._policy)
+
+
+def _is_queued(job: Job) -> bool:
+    ready = conditions.find(job.status.conditions, "Ready")
+    is_current = job.status.observed_generation == job.generation and not job.deleting
+    return is_current and ready is not None and ready.reason == "Queued"
+
+
+def _nomination(job: Job) -> Nomination | None:
+    return None if job.status.queue is None else job.status.queue.nomination
+
+
+def _precedence(job: Job) -> tuple[int, float]:
+    nomination = _nomination(job)
+    return -job.spec.priority, float("inf") if nomination is None else nomination.since
+
+
+def _order(job: Job, allocations: list[Allocation], policy: QueuePolicy) -> tuple[int, float, float]:
+    share = _used(job.project, allocations) / policy.weight_of(job.project) if policy.fair_share else 0.0
+    return -job.spec.priority, share, job.status.waiting_since or job.created_at
+
+
+def _is_within_limit(job: Job, allocations: list[Allocation], policy: QueuePolicy) -> bool:
+    limit = policy.limits_of(job.project).get("vcpu")
+    return limit is None or _used(job.project, allocations) + _vcpu(job) <= milli(limit)
+
+
+def _used(project: str, allocations: list[Allocation]) -> int:
+    return sum(claim.capacity_milli for claim in allocations if claim.owner.project == project and not claim.service)
+
+
+def _vcpu(job: Job) -> int:
+    return milli(job.spec.requirements.required_capacity)
