@@ -35,6 +35,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields("pool tier zone region provider instanceType cordoned"),
         status=_fields(
             "observedGeneration phase zone instanceType capacity capabilities lastHeartbeat agentVersion",
+            gpus=_fields("index healthy reserved"),
             conditions=_CONDITIONS,
         ),
     ),
@@ -48,6 +49,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         status=_fields(
             "observedGeneration nodeCount usedCapacityFraction claimedCapacity totalCapacity waitingJobs",
             tiers=_fields("name nodes prospective maxNodes freeCapacity"),
+            queue=_fields("queuedJobs unschedulableJobs projects"),
             conditions=_CONDITIONS,
         ),
     ),
@@ -102,7 +104,12 @@ def restrict(listing: Listing, caller: Caller, kind: Kind) -> Listing:
 def redact(document: Document, caller: Caller) -> Document:
     """Remove the fields that the caller cannot see from a wire-format resource. Watch bookmarks are unchanged."""
     allowed = SHARED_KINDS.get(document["kind"]) if caller.is_limited and "spec" in document else None
-    return document if allowed is None else dict(_pick(document, allowed))
+    if allowed is None:
+        return document
+    visible = dict(_pick(document, allowed))
+    if queue := visible.get("status", {}).get("queue"):
+        queue["projects"] = [project for project in queue.get("projects", ()) if caller.can_access(project["name"])]
+    return visible
 
 
 def _pick(value: Any, allowed: Fields | None) -> Any:

@@ -1,9 +1,9 @@
-"""`rmctl top`: shows the claimed capacity of nodes and pools, and the jobs with the largest claims."""
+"""`rmctl top`: shows the claimed capacity of nodes, pools and projects, and the jobs with the largest claims."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -17,54 +17,57 @@ from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
 from rmctl.cli.typer_app import AllProjects
+from rmctl.cli.views.claims import Row, node_table, pool_table, project_table
 from rmctl.cli.views.summary import PROJECT
 from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
 from rmctl.resources.quantities import format_number, format_requirements
 
 KINDS = (POOL, NODE, JOB)
-NODES = ("NAME", "VCPU", "", "CORES", "MEMORY", "JOBS")
-POOLS = ("NAME", "VCPU", "", "NODES", "WAITING")
+PROJECTS = ("project", "projects")
 JOBS = ("NAME", "VCPU", "REQUESTS", "NODE", "RESTARTS")
 
 
 def top(
     context: typer.Context,
-    what: Annotated[str, typer.Argument(metavar="nodes|pools|jobs", show_default=False, help="[nodes]")] = "nodes",
+    what: Annotated[
+        str, typer.Argument(metavar="nodes|pools|projects|jobs", show_default=False, help="[nodes]")
+    ] = "nodes",
     all_projects: AllProjects = False,
     no_headers: Annotated[bool, typer.Option("--no-headers", help="omit the header")] = False,
 ) -> int:
     """Show claimed capacity, highest first. A claim is what a job requests, not what it actually uses."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
-    kind = find_kind(what, KINDS)
+    kind = POOL if what in PROJECTS else find_kind(what, KINDS)
     if kind is None:
-        raise UsageError(f'"{what}": expected nodes, pools or jobs')
+        raise UsageError(f'"{what}": expected nodes, pools, projects or jobs')
     items = fetch_all(session, kind, project=ALL_PROJECTS if all_projects else "").items
     if output_format:
         emit(as_list(items), output_format)
         return 0
-    header, cells = {NODE.name: (NODES, _node_cells), POOL.name: (POOLS, _pool_cells), JOB.name: (JOBS, _job_cells)}[
-        kind.name
-    ]
-    if kind is JOB:
-        items = _placed(items)
     counts_own_jobs = kind is NODE and session.client.is_limited
-    if counts_own_jobs:
-        items = _with_visible_jobs(session, items)
-    ranked = sorted(items, key=lambda item: (-_claimed(item), title(item)))
-    rows = [cells(item) for item in ranked]
-    if all_projects and kind.namespaced:
-        header = (PROJECT, *header)
-        rows = [(namespace(item), *row) for item, row in zip(ranked, rows, strict=True)]
+    if kind is JOB:
+        header, *rows = _job_table(_placed(items), all_projects=all_projects)
+    elif kind is NODE:
+        header, *rows = node_table(_with_visible_jobs(session, items) if counts_own_jobs else items)
+    else:
+        header, *rows = project_table(items) if what in PROJECTS else pool_table(items, fetch_all(session, NODE).items)
     if rows:
         out_lines(table_lines(rows if no_headers else [header, *rows]))
     else:
-        print_info(f"no {kind.plural}")
+        print_info("no project is using a pool with `queue`" if what in PROJECTS else f"no {kind.plural}")
     if rows and counts_own_jobs:
         print_info("JOBS counts only the jobs in your projects; the other columns include all projects")
     if kind.namespaced and not all_projects and on_terminal():
         report_other_projects(len(_placed(fetch_all(session, kind, other_projects_query(session), ALL_PROJECTS).items)))
     return 0
+
+
+def _job_table(jobs: list[Document], *, all_projects: bool) -> list[Row]:
+    ranked = sorted(jobs, key=lambda job: (-_claimed(job), title(job)))
+    if all_projects:
+        return [(PROJECT, *JOBS), *((namespace(job), *_job_cells(job)) for job in ranked)]
+    return [JOBS, *map(_job_cells, ranked)]
 
 
 def _with_visible_jobs(session: Session, nodes: list[Document]) -> list[Document]:
@@ -80,40 +83,9 @@ def _placed(jobs: list[Document]) -> list[Document]:
     return [job for job in jobs if status(job).get("node")]
 
 
-def _claimed(item: Document) -> float:
-    """Return the fraction of a node or pool that is claimed, or the number of vCPUs that a job claims."""
-    match item.get("kind"):
-        case "node":
-            amount = _amount(item, "vcpu")
-            return _number(amount.get("reserved")) / (_number(amount.get("cap")) or 1.0)
-        case "pool":
-            return _number(status(item).get("usedCapacityFraction"))
-        case _:
-            return _number((spec(item).get("requirements") or {}).get("requiredCapacity"))
-
-
-def _node_cells(item: Document) -> tuple[str, ...]:
-    vcpu, cores, memory = (_amount(item, name) for name in ("vcpu", "cores", "memory"))
-    return (
-        str(metadata(item).get("name")),
-        _format_usage(vcpu),
-        f"{_claimed(item):.0%}",
-        _format_usage(cores),
-        f"{_format_usage(memory)} MiB" if memory else "-",
-        str(len(status(item).get("jobs") or ())),
-    )
-
-
-def _pool_cells(item: Document) -> tuple[str, ...]:
-    pool_status = status(item)
-    total, claimed = pool_status.get("totalCapacity"), pool_status.get("claimedCapacity")
-    return (
-        str(metadata(item).get("name")),
-        f"{format_number(claimed)} of {format_number(total)}",
-        f"{_claimed(item):.0%}",
-        str(integer(pool_status.get("nodeCount"))),
-        str(integer(pool_status.get("waitingJobs"))),
-    )
+def _claimed(job: Document) -> float:
+    """Return the number of vCPUs that a job claims."""
+    return float((spec(job).get("requirements") or {}).get("requiredCapacity") or 0)
 
 
 def _job_cells(item: Document) -> tuple[str, ...]:
@@ -125,16 +97,3 @@ def _job_cells(item: Document) -> tuple[str, ...]:
         str(status(item).get("node")),
         str(integer(restarts.get("lastHour"))),
     )
-
-
-def _amount(item: Document, name: str) -> dict[str, Any]:
-    amount = (status(item).get("capacity") or {}).get(name)
-    return amount if isinstance(amount, dict) else {}
-
-
-def _format_usage(amount: dict[str, Any]) -> str:
-    return f"{format_number(amount.get('reserved'))} of {format_number(amount.get('cap'))}" if amount else "-"
-
-
-def _number(value: object) -> float:
-    return float(value) if isinstance(value, int | float) and not isinstance(value, bool) else 0.0

@@ -17,8 +17,9 @@ from rmctl.api.http.pages.parts.entries import (
     node_capacities,
     read_resources,
 )
-from rmctl.api.http.pages.parts.trends import DAY_HOURLY, Trend, read_trends
-from rmctl.api.http.pages.render import HOME, format_vcpu
+from rmctl.api.http.pages.parts.pools import PoolCapacity, find_scarcest, pool_capacities, usage_by_pool
+from rmctl.api.http.pages.parts.trends import DAY_HOURLY, read_trends
+from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.kind import Kind
@@ -48,15 +49,6 @@ class Metric(NamedTuple):
     number: str
     note: str
     href: str
-
-
-class PoolCapacity(NamedTuple):
-    name: str
-    nodes: int
-    percent: int
-    claimed: str
-    free: str
-    trend: Trend | None
 
 
 class KindCount(NamedTuple):
@@ -102,7 +94,7 @@ def overview(tx: Tx, lines: StatusSnapshot) -> Overview:
     ranked, pause = causes(lines, tx.now), pause_notice(tx)
     sentence, lead, step = _summary(lines, ranked)
     step = RESUME if pause else step
-    pools = fleet_capacity.of_pools(tx)
+    pools = usage_by_pool(tx, lines)
     metrics = _metrics(lines, pools, fleet_capacity.prices(tx))
     return Overview(
         sentence,
@@ -112,7 +104,7 @@ def overview(tx: Tx, lines: StatusSnapshot) -> Overview:
         ranked[:MAX_CAUSES],
         max(0, len(ranked) - MAX_CAUSES),
         metrics if lines.limited_to is None else metrics[:1],  # the rest are fleet-wide
-        _pool_capacities(lines, pools, read_trends(tx, DAY_HOURLY)),
+        pool_capacities(tx, lines, pools, read_trends(tx, DAY_HOURLY)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),
         _recent_events(tx, lines.limited_to),
         lines.revision,
@@ -151,7 +143,9 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, 
     where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
     changing = lines.changing()
     lead = f"{counted(changing, 'resource is', 'resources are')} being updated." if changing else ""
-    return f"Everything is healthy: {jobs}{where}.", lead, ""
+    queued = sum(line.is_queued for line in lines.pending_jobs)
+    waiting = f", and {queued:,} {'is' if queued == 1 else 'are'} queued" if queued else ""
+    return f"Everything is healthy: {jobs}{where}{waiting}.", lead, ""
 
 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
@@ -159,47 +153,28 @@ def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, flo
     running = sum(line.reason == "Running" for line in jobs)
     desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
     connected = sum(line.ready == "True" for line in nodes)
-    capacity, claimed = (sum(usage["vcpu"][part] for usage in pools.values() if "vcpu" in usage) for part in (0, 1))
+    scarcest = find_scarcest(pools.values())
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
     metrics = [
         Metric("Jobs running", f"{running:,}", f"of {desired:,} desired", f"{HOME}/jobs?state=Running"),
         Metric("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
         Metric(
-            "vCPU claimed",
-            _percent(claimed, capacity),
-            f"{format_vcpu(claimed)} of {format_vcpu(capacity)}",
+            f"{scarcest.title} claimed",
+            "–" if scarcest.percent is None else f"{scarcest.percent}%",
+            f"{scarcest.claimed} of {scarcest.capacity}",
             f"{HOME}/fleet",
         ),
         Metric("Jobs moving", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
     ]
+    if queued := sum(line.is_queued for line in lines.pending_jobs):
+        note = f"{sum(line.reason == 'NoFit' for line in lines.pending_jobs):,} unschedulable"
+        metrics.insert(1, Metric("Jobs queued", f"{queued:,}", note, f"{HOME}/jobs?state={progress.QUEUED}"))
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
         machines = counted(len(prices), "instance", "instances")
         metrics.append(Metric("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
     return tuple(metrics)
-
-
-def _percent(part: int, whole: int) -> str:
-    return f"{part * 100 // whole}%" if whole else "–"
-
-
-def _pool_capacities(
-    lines: StatusSnapshot, pools: UsageByName, trends: Mapping[str, Trend]
-) -> tuple[PoolCapacity, ...]:
-    nodes: dict[str, int] = {}
-    for node in lines.of("node"):
-        nodes[node.pool] = nodes.get(node.pool, 0) + 1
-    summaries = []
-    for pool in sorted(line.stored_name for line in lines.of("pool")):
-        vcpu = pools.get(pool, {}).get("vcpu", fleet_capacity.CapacityUsage())
-        percent = vcpu.claimed * 100 // vcpu.capacity if vcpu.capacity else 0
-        summaries.append(
-            PoolCapacity(
-                pool, nodes.get(pool, 0), percent, format_vcpu(vcpu.claimed), format_vcpu(vcpu.free), trends.get(pool)
-            )
-        )
-    return tuple(summaries)
 
 
 def _count_kinds(lines: StatusSnapshot, listed_kinds: Iterable[Kind], now: float) -> tuple[KindCount, ...]:

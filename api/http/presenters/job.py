@@ -24,6 +24,7 @@ from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
+from rmctl.resources.records.progress import QUEUED
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -113,6 +114,8 @@ class JobPresenter(Presenter[Job]):
         job, plan = self.resource, sources.explanation
         migration = moves.find_migration(tx, job)
         sections = [*(self._plan_sections(plan) if plan else ()), *_evidence(tx, job, migration)]
+        if plan is not None and plan.position and self.ready.reason == QUEUED:
+            return Findings(sections, ("rmctl top projects",), f"{self.title} is queued: {plan.position}.")
         if plan is not None and plan.command and _is_unschedulable(job) and not machines.backoffs_for(tx, job).rows:
             return Findings(sections, (plan.command,))
         default_steps = next_steps(tx, job) if migration is None else moves.next_steps(migration)
@@ -169,7 +172,7 @@ class JobPresenter(Presenter[Job]):
                 return self.ready.message
 
     def _plan_sections(self, plan: Explanation) -> Iterator[Section]:
-        if plan.sentence.rstrip(".") not in self.sentence():
+        if not plan.position and plan.sentence.rstrip(".") not in self.sentence():
             yield Section("planned", "Current placement result", (plan.sentence,))
         yield Section("refused-nodes", "Why each node was rejected", tuple(plan.nodes))
         if _stored_reason(self.resource) not in NON_CAPACITY_REASONS:

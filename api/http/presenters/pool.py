@@ -9,11 +9,13 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Row, Section
 from rmctl.controllers.messages import counted
+from rmctl.controllers.queue_messages import describe_use
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.kinds.catalog_status import CatalogStatus, TypeStatus
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
+from rmctl.resources.kinds.pool_queue import ProjectStatus
 from rmctl.resources.quantities import format_number, format_price, format_spend
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -30,6 +32,9 @@ class PoolPresenter(Presenter[Pool]):
         spec, status = self.resource.spec, self.resource.status
         yield Fact("Generation", self.generation)
         yield Fact("Ranking", spec.ranking if isinstance(spec.ranking, str) else "custom")
+        if (queue := spec.queue) is not None:
+            features = joined("backfill" * queue.backfill, "fair share" * queue.fair_share)
+            yield Fact("Queue", features or "by priority and age")
         statuses = {tier.name: tier for tier in status.tiers}
         for tier in spec.tiers:
             yield from _tier_facts(tier, statuses.get(tier.name))
@@ -37,6 +42,9 @@ class PoolPresenter(Presenter[Pool]):
             yield Fact("Spend", format_spend(spend.per_hour, spend.ceiling, spend.unpriced), wide=True)
 
     def details(self, _tx: Tx) -> Iterable[Section]:
+        if (queue := self.resource.status.queue) is not None and queue.projects:
+            header = ("PROJECT", "SHARE", "WEIGHT", "USING", "QUEUED")
+            yield Section("projects", "Projects", (header, *map(_project_row, queue.projects)))
         for tier in self.resource.status.tiers:
             if (catalog := tier.catalog) is not None:
                 yield Section("catalog", f"Catalog for tier {tier.name}", tuple(self._catalog_facts(catalog)))
@@ -84,6 +92,10 @@ def _list_pool(tx: Tx, name: str) -> tuple[list[Row], list[Row]]:
     jobs = (job for job in resources.list_pending(tx, "job", name) if isinstance(job, Job))
     node_rows: list[Row] = [Presenter(node, tx.now).status_row() for node in nodes]
     return node_rows, [JobPresenter(job, tx.now).status_row() for job in jobs]
+
+
+def _project_row(project: ProjectStatus) -> Row:
+    return (project.name, f"{project.share:.0%}", str(project.weight), describe_use(project), str(project.queued_jobs))
 
 
 def _tier_facts(tier: Tier, status: TierStatus | None) -> Iterator[Fact]:
