@@ -30,6 +30,7 @@ from rmctl.agent.hardware.inventory import DEVICE_LIMITS
 from rmctl.agent.jobs import log_space
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import shut_down
+from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
 from rmctl.agent.server import identity
@@ -161,12 +162,13 @@ class Agent:
             self._images,
             tuple(map(Path, settings.shares)),
             self._list_gpus,
+            self._outbox.add_slot_message,
         )
         self._tails = LogShipper(self._supervisor, self._outbox)
-        commands = CommandExecutor(self._journal, self._supervisor, self._tails, self._images)
+        self._commands = CommandExecutor(self._journal, self._supervisor, self._tails, self._images, self._outbox)
         self._epoch = EpochFile(settings.data / "epoch")
         parts = AgentComponents(
-            self._journal, self._outbox, self._supervisor, self._tails, commands, self._images, self._epoch
+            self._journal, self._outbox, self._supervisor, self._tails, self._commands, self._images, self._epoch
         )
         trust = TrustStore(settings.data / "ca.pem", self._token.ca_sha256 if self._token is not None else "")
         self._connection = ServerConnection(settings.server, parts, trust, self._hello, self._receive_welcome)
@@ -180,10 +182,11 @@ class Agent:
             self._supervisor.open(watching)
             self._supervisor.shims.ensure_server()
             await self._supervisor.adopt()
+            await self._commands.complete_slot_starts()
             if self._settings.devices is not None:
                 watching.start_soon(supervised, self._watch_devices, self._settings.devices)
             elif self._settings.gpus:
-                await watching.start(GpuMonitor(self._update_gpus).watch)
+                await watching.start(GpuMonitor(self._update_gpus, self._supervisor.usage.use_gpu_meter).watch)
             if self._metadata is not None:
                 watch = NoticeWatcher(MetadataService(self._metadata), self._outbox.add_notice)
                 watching.start_soon(supervised, watch.run)
@@ -249,9 +252,19 @@ class Agent:
 
     async def _report(self, facts: Instance) -> None:
         instance = self._supervisor.find(facts.id)
-        if instance is not None and not facts.alive:
+        progress = None
+        if isinstance(instance, SlotInstance) and not facts.alive:
+            progress = await instance.report_exit()
+        elif instance is not None and not facts.alive:
             await self._tails.ship(instance)
-        await self._outbox.report(facts)
+        await self._outbox.report(facts, progress)
+
+    def _describe(self, facts: Instance) -> wire.Instance:
+        """Return an instance's entry in a Hello."""
+        message = instance_to_wire(facts)
+        if isinstance(slot := self._supervisor.find(facts.id), SlotInstance):
+            message.progress.CopyFrom(slot.report_in_hello())
+        return message
 
     def _read_blob(self, project: str, digest: str) -> AsyncGenerator[wire.BlobChunk, None]:
         return self._connection.read_blob(wire.BlobRequest(credential=self._credential, project=project, digest=digest))
@@ -274,7 +287,7 @@ class Agent:
             boot_id=boot_id(),
             agent_version=VERSION,
             inventory=self._inventory,
-            instances=[instance_to_wire(facts) for facts in self._supervisor.list_reportable()],
+            instances=map(self._describe, self._supervisor.list_reportable()),
             report_seq=self._journal.last_report,
             kept=list_job_directories(self._supervisor)[:MAX_JOB_DIRECTORIES],
             epoch=self._epoch.get(),

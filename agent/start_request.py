@@ -94,6 +94,12 @@ class StartRequest:
     """The amount of output that the node retains."""
     time_limit_seconds: float = 0
     """How long the process may run. 0 means no limit."""
+    slot: bool = False
+    """If True, the instance runs an array's tasks, and `command` is resolved for each of them."""
+    task_env: Mapping[str, str] = field(default_factory=dict)
+    """A slot's variables that are resolved for each task. They are not in `env`."""
+    files_version: str = ""
+    """The subdirectory of the job directory in which a slot with files runs."""
 
     @property
     def key(self) -> JobKey:
@@ -113,6 +119,9 @@ class StartRequest:
             "log_mib": DEFAULT_LOG_MIB,
             "container": Container(),
             "time_limit_seconds": 0,
+            "slot": False,
+            "task_env": {},
+            "files_version": "",
         }
         return {
             name: asdict(value) if isinstance(value, Probe | Container) else value

@@ -13,6 +13,7 @@ import anyio.to_thread
 import structlog
 
 from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, devices_of
+from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MAX_DEVICES, device_to_wire
 
@@ -44,10 +45,14 @@ T = TypeVar("T")
 
 
 class GpuMonitor:
-    """Polls the GPUs and passes them to `report`. After a driver error, the previous report remains in effect."""
+    """Polls the GPUs and passes them to `report`. After a driver error, the previous report remains in effect.
 
-    def __init__(self, report: Callable[[list[wire.Device]], None]) -> None:
+    `use_meter` receives the means to measure GPU usage, once NVML is available.
+    """
+
+    def __init__(self, report: Callable[[list[wire.Device]], None], use_meter: Callable[[GpuMeter], None]) -> None:
         self._report = report
+        self._use_meter = use_meter
         self._unhealthy: dict[str, str] = {}
         self._unreadable = False
 
@@ -79,6 +84,7 @@ class GpuMonitor:
             self._unreadable = True
             return
         self._unreadable = False
+        self._use_meter(library.meter)
         self._log_health(gpus)
         self._report([device_to_wire(device) for device in devices_of(gpus)[:MAX_DEVICES]])
 
@@ -103,6 +109,7 @@ class Nvml:
     def __init__(self, library: Any, sysfs: Path = SYSFS) -> None:
         self._library = library
         self._sysfs = sysfs
+        self.meter = GpuMeter(library)
         self._known: dict[str, Gpu] = {}
         self._id_by_index: dict[int, str] = {}
         self._xids: dict[tuple[str, int], int] = {}

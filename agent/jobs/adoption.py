@@ -26,6 +26,7 @@ from rmctl.agent.shim.processes import (
 )
 from rmctl.agent.start_request import StartRequest, from_document
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.resource_usage import Consumption
 
 log = structlog.get_logger()
 POLL_SECONDS = 0.01
@@ -56,8 +57,8 @@ def initial_facts(request: StartRequest, node: str) -> Instance:
     )
 
 
-def exited(facts: Instance, exit_record: ExitFile) -> Instance:
-    return replace(facts, state="exited", **vars(exit_record))
+def exited(facts: Instance, exit_record: ExitFile, consumption: Consumption) -> Instance:
+    return replace(facts, state="exited", **vars(exit_record), **vars(consumption))
 
 
 def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | None:
@@ -83,7 +84,7 @@ def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | N
     if not alive and needs_container_removal(directory, request):
         return StoredInstance(request, replace(facts, state="stopping", at=time.time()))
     if not alive:
-        return StoredInstance(request, exited(facts, determine_exit(directory)))
+        return StoredInstance(request, exited(facts, determine_exit(directory), directory.consumption()))
     if directory.stop_requested or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
     return StoredInstance(request, facts)

@@ -20,6 +20,7 @@ from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.exits import CAUSES, ExitCause
+from rmctl.resources.records.resource_usage import Consumption
 
 OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 MOUNT_ESCAPE = re.compile(rb"\\([0-7]{3})")
@@ -96,6 +97,10 @@ class InstanceDirectory:
         if record is None:
             return None
         return ExitFile(**record, cause=self._cause_in("cause.json") if record["reason"] else "exited")
+
+    def consumption(self) -> Consumption:
+        """Return what the shim measured when the job exited, which is nothing for a container."""
+        return Consumption(**(read_json(self._file("usage.json")) or {}))
 
     def set_exit(self, exit_record: ExitFile) -> None:
         record = asdict(exit_record)

@@ -9,7 +9,8 @@ from dataclasses import replace
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
 from rmctl.resources.records.gpu_variables import GPU_UUID, GPU_VARIABLES
-from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, substitute
+from rmctl.resources.records.task_report import Task
+from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, TASK_INDEX, reference_names, substitute
 
 INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
 INHERITED_PREFIX = "LC_"
@@ -20,6 +21,10 @@ NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 def resolve_references(request: StartRequest, address: str) -> StartRequest:
     """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference."""
     values = reference_values(request, address)
+    if request.slot:
+        task_env = {name: text for name, text in request.env.items() if _depends_on_task(text)}
+        env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items() if name not in task_env}
+        return replace(request, env=env, task_env=task_env)
     return replace(
         request,
         command=tuple(fill(text, values, f"command[{index}]") for index, text in enumerate(request.command)),
@@ -27,6 +32,20 @@ def resolve_references(request: StartRequest, address: str) -> StartRequest:
         readiness=_resolve_probe(request.readiness, values, "readiness"),
         liveness=_resolve_probe(request.liveness, values, "liveness"),
     )
+
+
+def _depends_on_task(text: str) -> bool:
+    return any(name == TASK_INDEX or name.startswith(PARAMETER) for name in reference_names(text))
+
+
+def resolve_task(request: StartRequest, task: Task, address: str) -> tuple[list[str], dict[str, str], dict[str, str]]:
+    """Return a task's command, the job's variables that depend on it, and those set by rmctl. Raises InvalidSpec."""
+    values = {**reference_values(request, address), TASK_INDEX: str(task.index)}
+    values.update((f"{PARAMETER}{name}", value) for name, value in task.parameters.items())
+    command = [fill(text, values, f"command[{index}]") for index, text in enumerate(request.command)]
+    env = {name: fill(text, values, f"env.{name}") for name, text in request.task_env.items()}
+    provided = {"RM_TASK_INDEX": str(task.index), "RM_ATTEMPT": str(task.attempt), **_parameters(task.parameters)}
+    return command, env, provided
 
 
 def reference_values(request: StartRequest, address: str) -> Mapping[str, str]:
@@ -82,7 +101,7 @@ def build(
     job's variables, and those set by rmctl. `node_gpus` holds the IDs of all GPUs that the node reports.
     """
     inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
-    for field, variables in (("env", request.env), ("secretEnv", secrets)):
+    for field, variables in (("env", request.env), ("env", request.task_env), ("secretEnv", secrets)):
         for name, text in variables.items():
             _check_variable(field, name, text)
     provided = {

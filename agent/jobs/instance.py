@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from signal import SIGTERM
 
 import anyio
 import structlog
@@ -46,6 +47,7 @@ from rmctl.agent.shim.processes import (
 from rmctl.agent.start_request import Probe, StartRequest
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.records.resource_usage import Consumption
 
 KILL_DELAY_SECONDS = 15.0
 """If a job is still running this long after its grace period, the agent kills it and its shim."""
@@ -92,7 +94,10 @@ class JobInstance:
         self._report = report
         self._engine = engine
         """Set if the instance is a container. The container is named after the instance ID."""
-        self._started = started
+        self.started = started
+        """When the process started, in seconds since boot."""
+        self.sampled = Consumption()
+        """What the instance has used according to this agent's samples."""
         self._health = ProbeHealth(
             ready=facts.state == "ready", not_ready=not facts.ready, detail=facts.not_ready_detail
         )
@@ -132,7 +137,7 @@ class JobInstance:
         if shim_record is not None and self._shim_pidfd is None:
             self._shim_pidfd = _pidfd(shim_record.pid, shim_record.start_time)
         if job is not None:
-            self._started = job.started
+            self.started = job.started
             self.facts = replace(self.facts, pid=pid, started_at=job.at)
 
     async def change(self, **changes: object) -> None:
@@ -149,11 +154,7 @@ class JobInstance:
         try:
             async with anyio.create_task_group() as tasks:
                 self._tasks = tasks
-                await self.handover.open()
-                tasks.start_soon(self.handover.watch)
-                tasks.start_soon(self._probe_readiness)
-                if self.request.liveness is not None:
-                    tasks.start_soon(self._probe_liveness, self.request.liveness)
+                await self._start_watchers(tasks)
                 request = read_json(self.directory.path / "stop.json")
                 if request is not None:
                     self._signal_shim()
@@ -170,11 +171,18 @@ class JobInstance:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
         async with self._report_lock:
-            self.facts = exited(self.facts, exit_record)
+            self.facts = exited(self.facts, exit_record, self.sampled.at_least(self.directory.consumption()))
             self.ended.set()
             await self._report(self.facts)
         if written is None:
             await self.store_exit(exit_record)
+
+    async def _start_watchers(self, tasks: TaskGroup) -> None:
+        await self.handover.open()
+        tasks.start_soon(self.handover.watch)
+        tasks.start_soon(self._probe_readiness)
+        if self.request.liveness is not None:
+            tasks.start_soon(self._probe_liveness, self.request.liveness)
 
     async def _remove_container(self) -> None:
         """Wait for the engine to remove the container, which may still be running if the shim was killed.
@@ -260,14 +268,14 @@ class JobInstance:
             while is_running(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
 
-    def _signal_shim(self) -> None:
+    def _signal_shim(self, number: int = SIGTERM) -> None:
         if self._shim_pidfd is not None:
             try:
-                signal.pidfd_send_signal(self._shim_pidfd, signal.SIGTERM)
+                signal.pidfd_send_signal(self._shim_pidfd, number)
             except ProcessLookupError:
                 return
         elif (shim := self.directory.shim()) is not None and start_time(shim.pid) == shim.start_time:
-            signal_each([shim.pid], signal.SIGTERM)
+            signal_each([shim.pid], number)
 
     async def _kill_after(self, seconds: float) -> None:
         await anyio.sleep(seconds)
@@ -316,7 +324,7 @@ class JobInstance:
     def _age(self) -> float:
         """Return how many seconds the job has been running, or 0 while its container is still being created."""
         if not self.request.image:
-            return boottime() - self._started
+            return boottime() - self.started
         container = read_json(self.directory.container)
         return 0.0 if container is None else boottime() - float(container["started"])
 
@@ -332,7 +340,7 @@ class JobInstance:
         await self._ready.wait()
         while self.facts.state != "stopping":
             problem = await self._probe(probe)
-            self._health = probes.after_liveness_probe(self._health, probe, problem, boottime() - self._started)
+            self._health = probes.after_liveness_probe(self._health, probe, problem, boottime() - self.started)
             await self._try_apply_health()
             await anyio.sleep(probe.period_seconds)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from anyio import CapacityLimiter, to_thread
@@ -16,6 +17,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.job_files import UNPACKED_SUFFIX, FileLocations
 from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.jobs.shared_files import SharedFiles
 from rmctl.agent.start_request import JobFile, StartRequest
 
 MAX_CONCURRENT_UNPACKS = 4
@@ -31,6 +33,7 @@ class InstanceFiles:
         self._images = images
         self._memory = SecretMemory(data)
         self.prepared = PreparedFiles(self._memory)
+        self.shared = SharedFiles(jobs, self._memory)
         self.blobs = BlobCache(data / "blobs")
         self._unpack_limiter = CapacityLimiter(MAX_CONCURRENT_UNPACKS)
         """Keeps slow unpacks out of the shared thread pool, where they would delay the journal and other starts."""
@@ -42,16 +45,27 @@ class InstanceFiles:
 
         Raises JobRejected, EngineError and OSError.
         """
+        if request.slot:
+            return await self.shared.acquire(request, partial(self._write, request, files)) if files else {}
         locations = self._locations(request, directory)
         if not files and not locations.record.exists() and not locations.unpacked.exists():
             return {}
+        return await self._write(request, files, locations)
+
+    async def _write(
+        self, request: StartRequest, files: Sequence[JobFile], locations: FileLocations
+    ) -> Mapping[str, str]:
         user = request.container.user if request.image else None
         if user == "" and any(file.secret for file in files):
             image = self._images.name_for_engine(request.image, request.container.image_digest)
             user = await self._images.call(lambda engine: engine.user_of_image(image))
         return await to_thread.run_sync(
             lambda: unpacking.write_all(
-                files, locations, self.blobs.path, lambda: self._memory.open(request.instance), user
+                files,
+                locations,
+                self.blobs.path,
+                lambda: self._memory.open(request.files_version or request.instance),
+                user,
             ),
             limiter=self._unpack_limiter if any(file.blob for file in files) else None,
         )
@@ -63,13 +77,16 @@ class InstanceFiles:
         await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.directory))
         await instance.signal(signal)
 
-    def remove_secrets(self, instance: str) -> None:
-        """Does not block, because the secrets are in memory."""
-        self._memory.remove(instance)
+    async def remove_secrets(self, request: StartRequest) -> None:
+        """Remove an instance's secrets, unless other slots share them."""
+        if request.files_version:
+            await self.shared.release(request)
+        else:
+            self._memory.remove(request.instance)  # does not block, because they are in memory
 
     async def sweep_secrets(self, alive: Collection[str]) -> None:
         """Remove the secrets of instances that exited while the agent was not running."""
-        await to_thread.run_sync(self._memory.sweep, alive)
+        await to_thread.run_sync(self._memory.sweep, {*alive, *self.shared.list_versions()})
 
     def forget(self, name: str) -> None:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""

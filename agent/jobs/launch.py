@@ -22,6 +22,8 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
 UMASK = 0o022
+RETURN_TASKS_SECONDS = 2.0
+"""A slot returns the tasks of a batch that it has not started after this long, so that other slots can run them."""
 SHIM_ERRORS = "shim.err"
 MAX_RESPONSE_BYTES = 64 * 1024
 REJECTION_CODES = {
@@ -61,13 +63,17 @@ def launch(
     cpus: tuple[int, ...] = (),
     text: str = "",
     clear: tuple[str, ...] = (),
+    time_limit: float = 0,
+    slot: bool = False,
 ) -> Launched | NotLaunched:
     """Start a job, and block until it is running or has failed to start. Raises OSError.
 
     `cwd` is a descriptor of the working directory. `fence` is a file with the deadline at which the job stops if the
     server is unreachable. `output` configures `shim.output.Writer`. `group` is the job's cgroup, and `cpus` its CPU
     affinity. `text` is its standard input, and `clear` is a cleanup command that receives the same input after the job
-    exits. The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
+    exits. `time_limit` is in seconds, or 0 for none. A `slot` runs batches of tasks instead of `command`.
+
+    The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
     lock = directory.lock()
     if lock is None:
@@ -87,6 +93,8 @@ def launch(
             "umask": UMASK,
             "input": text,
             "clear": clear,
+            "time_limit": time_limit,
+            "slot": RETURN_TASKS_SECONDS if slot else 0,
         }
         if not clear:  # otherwise the job's processes outlive it, because they are the container engine's children
             directory.set_self_contained()

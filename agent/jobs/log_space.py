@@ -58,7 +58,8 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
 def select_for_removal(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
     """Select files to remove to free `excess` bytes: those of exited instances first, and oldest first."""
     jobs = [list(group) for _, group in groupby(files, key=lambda file: file.directory)]
-    removable = [file for job in jobs for file in job[:-MIN_RETAINED_FILES]]
+    being_written = set({file.instance: file for file in files if file.instance in alive}.values())
+    removable = [file for job in jobs for file in job[:-MIN_RETAINED_FILES] if file not in being_written]
     for file in sorted(removable, key=lambda file: (file.instance in alive, file.changed)):
         if excess <= 0:
             return

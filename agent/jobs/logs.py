@@ -6,9 +6,8 @@ import json
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import BytesIO
-from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 
@@ -24,6 +23,9 @@ MAX_CHUNK_BYTES = 1024 * 1024
 BLOCK_BYTES = 64 * 1024
 STAMP_BYTES = len("2026-01-31T10:00:00Z ")
 UNKNOWN = -1
+
+Span = tuple[int, int | None]
+"""A range of byte offsets into an instance's output. If it has no end, it includes all output written so far."""
 
 
 @dataclass(frozen=True)
@@ -107,8 +109,10 @@ def list_files(directory: Path) -> list[LogFile]:
 
 def by_instance(files: list[LogFile]) -> Iterator[InstanceLog]:
     """Yield a summary for each instance that wrote these files, oldest first."""
-    for instance, group in groupby(files, key=lambda file: file.instance):
-        instance_files = list(group)
+    groups: dict[str, list[LogFile]] = {}
+    for file in files:
+        groups.setdefault(file.instance, []).append(file)
+    for instance, instance_files in groups.items():
         yield InstanceLog(
             instance,
             instance_files[0].attempt,
@@ -126,21 +130,26 @@ def read(
     last_lines: int | None = None,
     last_bytes: int | None = None,
     timestamps: bool = False,
+    span: Span | None = None,
 ) -> LogChunk:
     """Read a chunk, starting at `position` if given.
 
     Without a position, use `last_lines`, `last_bytes` or `since`, in that order of precedence, or read from the start.
     `files` must belong to a single instance. Raises ValueError if `position` is malformed.
+    With a `span`, the rest of the output is ignored.
     """
+    first, last = span or (0, None)
+    if span is not None:
+        files = _clip(files, first, last)
     if not files:
-        return LogChunk(b"", position, at_end=True)
+        return LogChunk(b"", position, at_end=True, removed=0 if position or last is None else last - first)
     if position:
         number, offset, *rest = map(int, position.split(":"))
         reached = rest[0] if rest else UNKNOWN
     else:
-        number, offset = _find_start(files, since, last_lines, last_bytes)
-        is_first = (number, offset) == (files[0].number, 0) and since <= files[0].began
-        reached = 0 if is_first else UNKNOWN
+        earliest = files[0].number, max(0, first - files[0].before)
+        number, offset = max(earliest, _find_start(files, since, last_lines, last_bytes))
+        reached = first if (number, offset) == earliest and since <= files[0].began else UNKNOWN
     parts: list[bytes] = []
     limit = MAX_CHUNK_BYTES // (1 + STAMP_BYTES) if timestamps else MAX_CHUNK_BYTES  # each byte may be a line
     remaining, removed = limit, 0
@@ -151,7 +160,7 @@ def read(
         gap = 0 if reached == UNKNOWN else max(0, file.before + begin - reached)
         if gap and remaining < limit:
             return LogChunk(b"".join(parts), f"{number}:{offset}:{reached}", at_end=False, removed=removed)
-        data = _read(file, begin, remaining)
+        data = _read(file, begin, remaining if span is None else max(0, min(remaining, file.bytes - begin)))
         skipped = data.find(b"\n") + 1 if gap else 0
         removed += gap + skipped
         number, offset = file.number, begin + len(data)
@@ -161,6 +170,12 @@ def read(
         if not remaining:
             break
     return LogChunk(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(remaining), removed=removed)
+
+
+def _clip(files: list[LogFile], first: int, last: int | None) -> list[LogFile]:
+    """Return the files that overlap a span, as if the output ended with it."""
+    clipped = (file if last is None else replace(file, bytes=min(file.bytes, last - file.before)) for file in files)
+    return [file for file in clipped if file.bytes > max(0, first - file.before)]
 
 
 def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) -> bytes:

@@ -13,6 +13,7 @@ from rmctl.agent.jobs.job_files import secrets_to_mask
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.start_request import JobFile, StartRequest, from_document
+from rmctl.resources.records.task_report import TaskBatch
 
 FILE = ".prepared.json"
 
@@ -21,11 +22,12 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Prepared:
-    """The environment, secrets and files that an admitted instance receives when it starts."""
+    """The environment, secrets, files and first tasks that an admitted instance receives when it starts."""
 
     env: dict[str, str] = field(repr=False)
     secrets: Mapping[str, str] = field(repr=False)
     files: Sequence[JobFile] = ()
+    batch: TaskBatch | None = None
 
     @property
     def secrets_to_mask(self) -> Mapping[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -34,6 +35,9 @@ from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes, stop_
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
+from rmctl.agent.jobs.shared_files import version_of
+from rmctl.agent.jobs.slot import Send, SlotInstance
+from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
 from rmctl.agent.start_request import (
@@ -48,9 +52,10 @@ from rmctl.agent.start_request import (
 )
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME
+from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME, UNSUPPORTED
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
+from rmctl.resources.records.task_report import TaskBatch
 
 RETRY_SECONDS = 5.0
 SUPERSEDED_GRACE_SECONDS = 4.0
@@ -68,7 +73,7 @@ class Supervisor:
     """Manages all instances on this node, during agent startup and in response to server commands.
 
     `data` is the agent's data directory. `report` sends a change to the server and must not raise. `list_gpus` returns
-    the IDs of the GPUs that the node currently reports.
+    the IDs of the GPUs that the node currently reports. `send` queues a slot's message for the server.
     """
 
     def __init__(
@@ -81,6 +86,7 @@ class Supervisor:
         images: ImageManager,
         shares: Sequence[Path] = (),
         list_gpus: Callable[[], Collection[str]] = tuple,
+        send: Send = lambda _message: None,
     ) -> None:
         self._data = data
         self._instances = data / "instances"
@@ -95,6 +101,7 @@ class Supervisor:
         self._cgroup_root = cgroups.delegated_root()
         """The parent cgroup for memory and CPU limits; empty if none is delegated to the agent."""
         self._report = report
+        self._send = send
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
         self.blobs = self._files.blobs
@@ -104,6 +111,7 @@ class Supervisor:
         self._agent_env = dict(os.environ)
         self.shims = ForkClient()
         self._table = InstanceTable()
+        self.usage = UsageSampler(self.instances, images, self._cgroup_root)
         self._prepared: dict[str, Prepared] = {}
         self._directory_locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()
         self.orphans: frozenset[str] = frozenset()
@@ -168,7 +176,7 @@ class Supervisor:
             await to_thread.run_sync(directory.remove)
             return
         if stored.facts.alive:
-            job_directory = self._jobs / stored.request.directory_name
+            job_directory = self._job_directory(stored.request)
             public = self._environment(stored.request, {}, node_gpus=())  # older agents did not hide GPUs from jobs
             context = await to_thread.run_sync(launch_context.recover, directory, job_directory, public, self._key)
         else:
@@ -184,6 +192,7 @@ class Supervisor:
                 pid=stored.facts.pid,
             )
             instance.attach(stored.facts.pid or 0)
+            self._files.shared.adopt(stored.request)
             self._watch(instance)
         else:
             instance.ended.set()
@@ -198,10 +207,12 @@ class Supervisor:
         *,
         files: Sequence[JobFile] = (),
         prepare: bool = False,
+        batch: TaskBatch | None = None,
     ) -> Outcome:
         """Start an instance. Idempotent. `image` is set if the job runs in a container.
 
         With `prepare`, only reserve its resources and ports until `start_prepared` is called.
+        A slot begins with the tasks in `batch`.
         """
         existing = self._table.find(request.instance)
         if existing is not None:
@@ -219,7 +230,9 @@ class Supervisor:
         try:
             request = admission.resolve_shares(environment.resolve_references(request, self._address), self._shares)
             resolved = environment.resolve_files(files, request, self._address)
-            prepared = Prepared(self._admit(request, secrets), secrets, resolved)
+            if request.slot:
+                request = replace(request, files_version=version_of(request, resolved, self._key))
+            prepared = Prepared(self._admit(request, secrets), secrets, resolved, batch)
         except JobRejected as rejection:
             return Rejected(rejection.code, rejection.detail)
         pulled = Applied() if image is None else self._images.pull(image)
@@ -257,8 +270,7 @@ class Supervisor:
     async def _start_admitted(self, instance: JobInstance, prepared: Prepared) -> Outcome:
         request = instance.request
         with CancelScope(shield=True):  # finish in-flight starts even if the agent is shutting down
-            async with self._directory_lock(request.directory_name):
-                outcome = await _to_outcome(self._launch(instance, prepared))
+            outcome = await _to_outcome(self._launch_in_turn(instance, prepared))
             if isinstance(outcome, Applied):
                 await instance.change(state="running")
                 self._watch(instance)
@@ -267,12 +279,22 @@ class Supervisor:
                 await self._discard(instance, "exited", outcome.detail)
         return outcome
 
+    async def _launch_in_turn(self, instance: JobInstance, prepared: Prepared) -> Outcome:
+        """Launch once the job directory is not being written or removed. Slots then launch concurrently."""
+        async with self._directory_lock(instance.request.directory_name):
+            await self.job_data.prepare(instance.request)
+            if not instance.request.slot:
+                return await self._launch(instance, prepared)
+        return await self._launch(instance, prepared)
+
     async def _discard(self, instance: JobInstance, cause: ExitCause, reason: str) -> None:
         """Discard an instance whose job never ran."""
         instance.handover.close()
         instance.ended.set()
         await self._remove(instance)
-        self._files.remove_secrets(instance.request.instance)
+        await self._files.remove_secrets(instance.request)
+        if instance.request.slot:  # its command is either resent or reports the rejection
+            return
         if instance.listed or instance.facts.state == "prepared":
             await instance.change(state="exited", cause=cause, reason=reason)
 
@@ -312,6 +334,8 @@ class Supervisor:
         instance = self._table.find(instance_id)
         if instance is None or not instance.facts.alive:
             return Applied()
+        if instance.request.slot:
+            return Rejected(UNSUPPORTED, "a slot's files cannot be rewritten")
         return await _to_outcome(self._files.reload(instance, files, signal))
 
     async def _stop_without_directory(self, instance: JobInstance) -> None:
@@ -417,13 +441,12 @@ class Supervisor:
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
         request, directory, env = instance.request, instance.directory, prepared.env
-        await self.job_data.prepare(request)
         cwd = await to_thread.run_sync(self._create_directories, instance, prepared)
         try:
             if request.cores:
                 await self._pin(instance)
                 env = env | instance.pinning.env
-            has_socket = await instance.handover.open()
+            has_socket = not request.slot and await instance.handover.open()
             if request.takes_over and not has_socket:
                 return Deferred("cannot open this instance's socket: see the agent's log", RETRY_SECONDS)
             if not has_socket:
@@ -450,6 +473,8 @@ class Supervisor:
                     cpus=() if runner_input else instance.pinning.cpus,
                     text=runner_input,
                     clear=(*containers.RUNNER, "clear") if runner_input else (),
+                    time_limit=request.time_limit_seconds,
+                    slot=request.slot,
                 )
             )
         finally:
@@ -468,12 +493,15 @@ class Supervisor:
         """
         request = instance.request
         relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
-        cwd = directories.open_directory(self._jobs, request.directory_name, relative_cwd)
+        job_directory = self._job_directory(request)
+        cwd = directories.open_directory(job_directory.parent, job_directory.name, relative_cwd)
         try:
             if (problem := admission.find_taken_port(request.ports, self._address)) is not None:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
             instance.directory.create(request.to_document())
             masking.save_digests(instance.directory.path, prepared.secrets_to_mask, self._key)
+            if isinstance(instance, SlotInstance):
+                instance.create_files(prepared.batch)
         except BaseException:
             os.close(cwd)
             raise
@@ -503,7 +531,7 @@ class Supervisor:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""
         env = environment.build(request, secrets, {}, address=self._address, socket=socket, node_gpus=self._list_gpus())
-        binds = [f"{self._jobs / request.directory_name}:{JOB_DIRECTORY}"]
+        binds = [f"{self._job_directory(request)}:{JOB_DIRECTORY}"]
         binds += [f"{source}:{path}" for path, source in mounts.items()]
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
             binds.append(f"{self._socket(request).parent}:{SOCKET_DIRECTORY}:ro")
@@ -519,13 +547,16 @@ class Supervisor:
             cpu_list=instance.pinning.cpu_list,
         )
 
+    def _job_directory(self, request: StartRequest) -> Path:
+        return self._jobs / request.directory_name / request.files_version
+
     def _socket(self, request: StartRequest) -> Path:
         return socket_path(self._data, request.instance, in_container=bool(request.image))
 
     def _environment(
         self, request: StartRequest, secrets: Mapping[str, str], node_gpus: Collection[str]
     ) -> dict[str, str]:
-        socket = str(self._socket(request))
+        socket = "" if request.slot else str(self._socket(request))
         return environment.build(
             request, secrets, self._agent_env, address=self._address, socket=socket, node_gpus=node_gpus
         )
@@ -534,14 +565,15 @@ class Supervisor:
         self, request: StartRequest, directory: InstanceDirectory, facts: Instance, context: LaunchContext
     ) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
-        job_directory = self._jobs / request.directory_name
+        job_directory = self._job_directory(request)
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
             target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
         else:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
         engine = self._images if request.image else None
-        return JobInstance(
+        slot = partial(SlotInstance, log_directory=self.logs / request.directory_name, send=self._send)
+        return (slot if request.slot else JobInstance)(
             request,
             directory,
             facts,
@@ -590,7 +622,7 @@ class Supervisor:
     async def _run(self, instance: JobInstance) -> None:
         """Monitor an instance until it exits, then remove its secrets."""
         await instance.run()
-        self._files.remove_secrets(instance.request.instance)
+        await self._files.remove_secrets(instance.request)
 
     async def _prune_exited(self, request: StartRequest) -> None:
         """Remove a restarted job's exited instances, except for the latest and those with an unacknowledged exit."""

@@ -6,6 +6,8 @@ Each command is journaled first and executed once, even if it is redelivered.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from weakref import WeakValueDictionary
 
 import anyio
@@ -17,9 +19,12 @@ from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.exec import execute
+from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
+from rmctl.agent.server.outbox import Outbox
+from rmctl.agent.server.slot_commands import BATCH, SlotCommands, Step, image_request
 from rmctl.agent.shim.processes import STOPPED
 from rmctl.agent.start_request import (
     SAFE_ID,
@@ -42,7 +47,10 @@ HANDOVERS = ("pause", "apply", "resume")
 class CommandExecutor:
     """Executes commands, serializing those for the same instance in arrival order."""
 
-    def __init__(self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager) -> None:
+    def __init__(
+        self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager, outbox: Outbox
+    ) -> None:
+        self._slots = SlotCommands(supervisor, outbox)
         self._journal = journal
         self._supervisor = supervisor
         self._tails = tails
@@ -77,9 +85,18 @@ class CommandExecutor:
         if not self._in_flight:
             self._idle = anyio.Event()
         self._in_flight += 1
+        execute_step = partial(self._execute_step, is_connected=is_connected)
         try:
-            async with self._lock(command):
-                outcome = await self._execute_once(command, is_connected)
+            match kind := command.WhichOneof("action") or "":
+                case "start_slots":
+                    outcome = await self._slots.start_slots(command, execute_step, is_connected)
+                case "run_tasks":
+                    outcome = await self._slots.run_tasks(command, execute_step)
+                case _:
+                    run = partial(self._dispatch, command)
+                    outcome = await execute_step(
+                        Step(command.effect_id, command.fingerprint, kind, _subject(command), run)
+                    )
         finally:
             self._in_flight -= 1
             if not self._in_flight:
@@ -87,40 +104,52 @@ class CommandExecutor:
         return _result(command.effect_id, outcome)
 
     async def recover(self, command: wire.Command, problem: str) -> wire.Result:
-        """Recover from a failure in `execute`: re-adopt the instance, and have the server resend the command."""
-        async with self._lock(command):
-            await self._supervisor.readopt(_subject(command), problem)
+        """Recover from a failure in `execute`: re-adopt its instances, and have the server resend the command."""
+        for instance in [slot.instance_id for slot in command.start_slots.slots] or [_subject(command)]:
+            async with self._lock(instance):
+                await self._supervisor.readopt(instance, problem)
         unrepeatable = command.WhichOneof("action") in ("exec", "read_output")
         return _result(
             command.effect_id, Rejected(AGENT_FAULT, problem) if unrepeatable else Deferred(problem, RETRY_SECONDS)
         )
 
-    def _lock(self, command: wire.Command) -> anyio.Lock:
-        return self._locks.setdefault(_subject(command), anyio.Lock(fast_acquire=True))
+    async def complete_slot_starts(self) -> None:
+        """Record the results that a crash left out. Otherwise a resend could restart a slot that has since ended."""
+        for instance in self._supervisor.instances():
+            effect = self._journal.start_of(instance.facts.id)
+            if instance.request.slot and (entry := self._journal.find(effect)) is not None and entry.result is None:
+                with suppress(OSError):
+                    await self._journal.record_result(effect, Applied(instance.facts.pid or 0))
 
-    async def _execute_once(self, command: wire.Command, is_connected: Callable[[], bool]) -> Outcome:
-        entry = self._journal.find(command.effect_id)
-        if entry is not None and entry.fingerprint != command.fingerprint:
+    def _lock(self, instance: str) -> anyio.Lock:
+        return self._locks.setdefault(instance, anyio.Lock(fast_acquire=True))
+
+    async def _execute_step(self, step: Step, is_connected: Callable[[], bool]) -> Outcome:
+        async with self._lock(step.instance):
+            return await (step.run() if step.kind == BATCH else self._execute_once(step, is_connected))
+
+    async def _execute_once(self, step: Step, is_connected: Callable[[], bool]) -> Outcome:
+        entry = self._journal.find(step.effect)
+        if entry is not None and entry.fingerprint != step.fingerprint:
             return Rejected(FINGERPRINT_MISMATCH, "this effect was already requested with different content")
         if entry is not None and entry.result is not None:
             return entry.result
-        kind = command.WhichOneof("action") or ""
-        never_started = entry is None or self._supervisor.find(_subject(command)) is None
-        if kind in STARTS and never_started and self._journal.was_stopped(_subject(command)):
+        never_started = entry is None or self._supervisor.find(step.instance) is None
+        if step.kind in STARTS and never_started and self._journal.was_stopped(step.instance):
             return Rejected(STOPPED_FIRST, "this instance was already stopped")
         try:
             if entry is None:
-                await self._journal.record_command(command.effect_id, kind, command.fingerprint, _subject(command))
+                await self._journal.record_command(step.effect, step.kind, step.fingerprint, step.instance)
         except OSError as error:
-            if kind == "stop":  # the job may be filling the disk, and a stop is safe to repeat without the journal
-                await self._dispatch(command)
+            if step.kind == "stop":  # the job may be filling the disk, and a stop is safe to repeat without the journal
+                await step.run()
             return _journal_write_failed(error)
-        if kind in STARTS and not is_connected():
+        if step.kind in STARTS and not is_connected():
             return Deferred("the connection closed before the instance started", RETRY_SECONDS)
-        outcome = await self._dispatch(command)
+        outcome = await step.run()
         if not isinstance(outcome, Deferred):
             try:
-                await self._journal.record_result(command.effect_id, outcome)
+                await self._journal.record_result(step.effect, outcome)
             except OSError as error:
                 return _journal_write_failed(error)
         return outcome
@@ -175,6 +204,8 @@ class CommandExecutor:
             return result
         instance_files = [file for file in files if file.instance == query.instance_id]
         tail_options = {name: getattr(query, name) for name in ("last_lines", "last_bytes") if query.HasField(name)}
+        if query.HasField("task"):
+            tail_options["span"] = self._find_span(query.instance_id, query.task)
         try:
             chunk = logs.read(
                 instance_files, position=query.position, since=query.since, timestamps=query.timestamps, **tail_options
@@ -185,6 +216,13 @@ class CommandExecutor:
             wire.Output(data=chunk.data, position=chunk.position, at_end=chunk.at_end, removed=chunk.removed)
         )
         return result
+
+    def _find_span(self, instance_id: str, task: wire.TaskLog) -> logs.Span:
+        """Call this after listing the files, so that an open-ended span cannot include a later task's output."""
+        if task.HasField("begin"):
+            return task.begin, task.end if task.HasField("end") else None
+        slot = self._supervisor.find(instance_id)
+        return slot.find_log_span(task.index, task.attempt) if isinstance(slot, SlotInstance) else (0, 0)
 
     async def _hand_over(self, message: wire.Handover) -> Outcome:
         """Pause or resume a move's source, or start its target. Repeated calls return the same result."""
@@ -211,12 +249,7 @@ class CommandExecutor:
             request = from_wire(start)
         except JobRejected as rejection:
             return Rejected(rejection.code, rejection.detail)
-        container = start.container
-        image = None
-        if request.image:
-            image = ImageRequest(
-                request.image, container.login, container.always_pull, request.instance, container.image_digest
-            )
+        image = image_request(request, start.container, request.instance)
         files = files_from_wire(start.files)
         return await self._supervisor.start(request, start.secret_env, image, files=files, prepare=start.defer_start)
 
@@ -224,6 +257,8 @@ class CommandExecutor:
         instance = self._supervisor.find(message.instance_id)
         if instance is None or not instance.facts.alive or not 1 <= message.signal <= 64:
             return Rejected(UNSUPPORTED, "the instance is not running on this node, or the signal is invalid")
+        if instance.request.slot:
+            return Rejected(UNSUPPORTED, "a slot cannot receive signals")
         try:
             await instance.signal(message.signal)
         except EngineError as error:

@@ -58,7 +58,10 @@ class LogShipper:
             await anyio.sleep(POLL_INTERVAL_SECONDS)
 
     async def ship(self, instance: JobInstance) -> None:
-        """Send the tail if it changed since it was last sent."""
+        """Send the tail if it changed since it was last sent. A slot sends its failed tasks' output instead."""
+        if instance.request.slot:
+            self._complete.add(instance)
+            return
         current = change_marker(instance.directory.path)
         if current == self._shipped.get(instance.facts.id, NO_OUTPUT):
             if not instance.facts.alive and (instance.facts.id, current) not in self._pending.values():

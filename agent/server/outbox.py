@@ -1,4 +1,4 @@
-"""The queue of outgoing messages: log tails, reports and command results."""
+"""The queue of outgoing messages: log tails, slots' progress, reports and command results."""
 
 from __future__ import annotations
 
@@ -28,14 +28,18 @@ class Outbox:
         self._journal = journal
         self._results: deque[wire.Result] = deque()
         self._tails: deque[wire.LogTail] = deque()
+        self._slot_messages: dict[tuple[str, str], wire.Up] = {}
+        """Each slot's latest unsent message of each type. A reconnect retains them, as they may postdate the Hello."""
         self._sent = 0
         self._notice: wire.Notice | None = None
         self._notice_sent = False
         self._added = anyio.Event()
 
-    async def report(self, facts: Instance) -> None:
+    async def report(self, facts: Instance, progress: wire.SlotProgress | None = None) -> None:
         """Journal and send a report. If the disk is full, send it anyway, since the next Hello repeats its content."""
-        body = {"effect": self._journal.start_of(facts.id), "instance": dict(vars(facts))}
+        body: Document = {"effect": self._journal.start_of(facts.id), "instance": dict(vars(facts))}
+        if progress is not None:
+            body["progress"] = progress.SerializeToString().hex()
         try:
             await self._journal.add_report(body)
         except OSError as error:
@@ -48,6 +52,12 @@ class Outbox:
 
     def add_tail(self, tail: wire.LogTail) -> None:
         self._tails.append(tail)
+        self._notify()
+
+    def add_slot_message(self, message: wire.Up) -> None:
+        """Queue a slot's progress or task outputs."""
+        kind = message.WhichOneof("message") or ""
+        self._slot_messages[kind, getattr(message, kind).instance_id] = message
         self._notify()
 
     def add_notice(self, notice: wire.Notice) -> None:
@@ -71,12 +81,14 @@ class Outbox:
         self._notify()
 
     def take(self) -> Iterator[wire.Up]:
-        """Yield the pending messages: the notice, log tails, reports, and finally results, which depend on reports."""
+        """Yield the pending messages: the notice, log tails, progress, reports, and the results that depend on them."""
         if self._notice is not None and not self._notice_sent:
             self._notice_sent = True
             yield wire.Up(notice=self._notice)
         while self._tails:
             yield wire.Up(log_tail=self._tails.popleft())
+        while self._slot_messages:
+            yield self._slot_messages.pop(next(iter(self._slot_messages)))
         results = [self._results.popleft() for _ in range(len(self._results))]
         for seq, body in self._journal.reports_after(self._sent):
             self._sent = seq
@@ -94,7 +106,10 @@ class Outbox:
 
 
 def _report(seq: int, body: Document) -> wire.Report:
-    return wire.Report(seq=seq, effect_id=body["effect"], instance=instance_to_wire(instance_of(body)))
+    instance = instance_to_wire(instance_of(body))
+    if "progress" in body:
+        instance.progress.MergeFromString(bytes.fromhex(body["progress"]))
+    return wire.Report(seq=seq, effect_id=body["effect"], instance=instance)
 
 
 def instance_of(body: Document) -> Instance:

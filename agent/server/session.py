@@ -125,6 +125,8 @@ class Session:
                 self._heartbeats.send(seq, boottime())
                 removable = self._parts.images.removable
                 heartbeat = wire.Heartbeat(seq=seq, images=self._changed_images(), removable_images=removable)
+                if (usage := self._parts.supervisor.usage.take()) is not None:
+                    heartbeat.usage.CopyFrom(usage)
                 heartbeat.kept.extend(self._directories_to_check())
                 await write(wire.Up(heartbeat=heartbeat))
             for message in self._parts.outbox.take():
@@ -172,6 +174,7 @@ class Session:
             case "welcome":
                 await self._resume(down.welcome)
                 tasks.start_soon(supervised, self._parts.tails.run)
+                tasks.start_soon(supervised, self._parts.supervisor.usage.run, down.welcome.heartbeat_seconds)
                 orphans = self._parts.supervisor.orphans.intersection(down.welcome.superseded)
                 if orphans:
                     tasks.start_soon(self._stop_orphans, orphans)

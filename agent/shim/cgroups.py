@@ -37,7 +37,7 @@ def create(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str
     """Create an instance's cgroup and return its path, or an empty string if the job will run without a cgroup."""
     if not root or not (memory_mib or cpu_list):
         return ""
-    path = os.path.join(root, f"job-{instance}")
+    path = path_of(root, instance)
     try:
         os.makedirs(path, exist_ok=True)
         if memory_mib:
@@ -55,6 +55,11 @@ def create(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str
     return path
 
 
+def path_of(root: str, instance: str) -> str:
+    """Return the path that an instance's cgroup has if it exists, or an empty string if there are no cgroups."""
+    return root and os.path.join(root, f"job-{instance}")
+
+
 def enter(path: str) -> None:
     """Move the calling process into a cgroup. On failure, the process continues without limits."""
     try:
@@ -63,13 +68,19 @@ def enter(path: str) -> None:
         return
 
 
-def oom_reason(path: str) -> str:
-    """Return the exit reason if the cgroup was OOM-killed, or an empty string."""
+def count_oom_kills(path: str) -> int:
     try:
         with open(os.path.join(path, "memory.events"), encoding="ascii") as file:
-            counts = dict(line.split() for line in file)
-        if counts.get("oom_kill", "0") == "0":
-            return ""
+            return int(dict(line.split() for line in file).get("oom_kill", 0))
+    except (OSError, ValueError):
+        return 0
+
+
+def oom_reason(path: str, earlier_kills: int = 0) -> str:
+    """Return the exit reason if the cgroup was OOM-killed since it had `earlier_kills`, or an empty string."""
+    if count_oom_kills(path) <= earlier_kills:
+        return ""
+    try:
         with open(os.path.join(path, "memory.max"), encoding="ascii") as file:
             limit_mib = int(file.read()) // MIB
     except (OSError, ValueError):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.files import memory_file, read_to_end, replace_json
+from rmctl.agent.shim.files import memory_file, read_json, read_to_end, replace_json
 from rmctl.agent.shim.native import die_with_parent, signal
 from rmctl.agent.shim.processes import (
     SELF_CONTAINED,
@@ -55,6 +55,7 @@ class Child:
         self.reason = ""
         self.kill_at: float | None = None
         self._has_children = True
+        self._earlier_oom_kills = 0
         self.output, self._output_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self.output, False)
 
@@ -69,9 +70,7 @@ class Child:
         os.close(gate)
         os.close(failure_end)
         os.close(self._output_end)
-        self.started = boottime()
-        record = {"pid": self.pid, "start_time": start_time(self.pid), "at": time.time(), "started": self.started}
-        replace_json(os.path.join(self._directory, "job.json"), record)
+        self._record_start()
         with suppress(BrokenPipeError):  # the child has already failed, and reports why
             os.write(gate_end, b"g")
         os.close(gate_end)
@@ -82,6 +81,9 @@ class Child:
         os.waitpid(self.pid, 0)
         number, _, text = report.partition(" ")
         return int(number), text
+
+    def _record_start(self) -> None:
+        self.started = write_job(self._directory, self.pid)
 
     def _run_child(self, gate: int, failure: int) -> None:
         """Execute the job in the forked child, or report the error. Never returns."""
@@ -122,9 +124,7 @@ class Child:
     def record_cause(self, cause: str, reason: str) -> None:
         """Record why the job is ending. `cause` is empty if an older agent supplied only a reason."""
         self.cause, self.reason = cause, reason
-        with suppress(OSError):  # the job must stop regardless, and exit.json repeats the reason
-            record = {"cause": cause, "reason": reason}
-            replace_json(os.path.join(self._directory, "cause.json"), record, sync="content")
+        write_cause(self._directory, cause, reason)
 
     def stop(self, grace: float) -> None:
         """Send SIGTERM now and SIGKILL after `grace` seconds. A later call can shorten the grace period."""
@@ -159,9 +159,58 @@ class Child:
         The shim is a subreaper, so it has no descendants once it has no children. Other processes are only searched
         for if the job may have some, such as a container's or those of an `exec` command.
         """
-        if not os.path.exists(os.path.join(self._directory, SELF_CONTAINED)):
+        if not self._is_self_contained():
             return find_job_processes(self._mark, session=self.pid, root=os.getpid())
         return list_descendants(os.getpid()) if self._has_children else []
+
+    def _is_self_contained(self) -> bool:
+        return os.path.exists(os.path.join(self._directory, SELF_CONTAINED))
+
+    def finish(self) -> None:
+        """After the exit, determine its cause, and remove anything that outlives the processes, such as a container."""
+        if self.cause is None:
+            self._explain_exit()
+        if command := self._request["clear"]:
+            stdin = open_stdin(self._request)
+            actions = [(os.POSIX_SPAWN_DUP2, stdin, 0)]
+            os.waitpid(os.posix_spawnp(command[0], command, self._request["env"], file_actions=actions), 0)
+            os.close(stdin)
+
+    def _explain_exit(self) -> None:
+        """Record the cause of an unrequested exit, if the kernel or the container engine reports one."""
+        group, killed = self._request["group"], os.waitstatus_to_exitcode(self.status or 0) == -signal.SIGKILL
+        if group and killed and (reason := cgroups.oom_reason(group, self._earlier_oom_kills)):
+            self.record_cause("outOfMemory", reason)
+        elif self._request["input"] and (record := read_json(os.path.join(self._directory, "reason.json"))):
+            self.record_cause(record.get("cause", ""), record["reason"])
+
+    def exit_record(self) -> dict[str, Any]:
+        return exit_record(self.status or 0, self.ended[0], self.ended[1] - self.started, self.reason)
+
+
+def write_job(directory: str, pid: int) -> float:
+    """Write job.json, and return the start time in seconds since boot."""
+    started = boottime()
+    record = {"pid": pid, "start_time": start_time(pid), "at": time.time(), "started": started}
+    replace_json(os.path.join(directory, "job.json"), record)
+    return started
+
+
+def write_cause(directory: str, cause: str, reason: str) -> None:
+    with suppress(OSError):  # the job must stop regardless, and exit.json repeats the reason
+        replace_json(os.path.join(directory, "cause.json"), {"cause": cause, "reason": reason}, sync="content")
+
+
+def exit_record(status: int, at: float, ran_seconds: float, reason: str) -> dict[str, Any]:
+    """Return the content of exit.json for a wait status."""
+    code = os.waitstatus_to_exitcode(status)
+    return {
+        "code": code if code >= 0 else None,
+        "signal": -code if code < 0 else None,
+        "at": at,
+        "ran_seconds": ran_seconds,
+        "reason": reason,
+    }
 
 
 def _exec(command: list[str], env: dict[str, str]) -> NoReturn:

@@ -10,8 +10,11 @@ the flock `request["lock"]` for as long as it runs; `request["cwd"]` is the open
     stop.json   a stop request with its grace period, cause and reason; read after SIGTERM
     reason.json the cause and reason of a container's exit, if the exit code does not convey them
     cause.json  why the job is ending, unless it exits on its own; written before the signal and before exit.json
+    usage.json  the job's CPU time and peak memory; written before exit.json, but not synced
     exit.json   how the job exited; written once all of its processes are gone
     log, log.1  links to the two most recent log files; see output.py
+
+A slot has more files; see task_record.py.
 
 The agent writes stop.json before sending SIGTERM, so a SIGTERM without it means that the machine is shutting down.
 The cause is not part of exit.json, because older agents reject unknown fields there.
@@ -22,20 +25,24 @@ from __future__ import annotations
 import errno
 import json
 import os
+import resource
 from contextlib import suppress
 from typing import Any
 
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.child import HANDLED_SIGNALS, IGNORED_SIGNALS, Child, open_stdin
-from rmctl.agent.shim.files import encode_json, read_fence, read_json, read_to_end, replace_json, reserve
-from rmctl.agent.shim.monitor import JobMonitor
+from rmctl.agent.shim.child import HANDLED_SIGNALS, IGNORED_SIGNALS, Child
+from rmctl.agent.shim.files import encode_json, read_fence, read_to_end, replace_json, reserve
+from rmctl.agent.shim.monitor import JobMonitor, StopConditions
 from rmctl.agent.shim.native import become_subreaper, signal
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import boot_id, boottime, start_time
+from rmctl.agent.shim.slot import Slot
+
+FORK_MARGIN_KIB = 1024
 
 
 def main(directory: str) -> int:
-    """Run one job. An older agent whose package has been upgraded calls this in a new interpreter instead."""
+    """Run one job or slot. An older agent whose package has been upgraded calls this in a new interpreter instead."""
     try:
         request = json.loads(read_to_end(0).decode())
     except ValueError:
@@ -52,21 +59,35 @@ def main(directory: str) -> int:
     if request["fence"] is not None and boottime() >= read_fence(request["fence"]):
         _respond({"errno": errno.EHOSTUNREACH, "error": "cut off from the server"})
         return 1
+    exit_record = (_run_slot if request.get("slot") else _run_job)(directory, request, wakeup_fd)
+    if exit_record is not None:
+        if not request["clear"]:  # a container's processes are not the shim's descendants
+            _write_usage(directory)
+        replace_json(os.path.join(directory, "exit.json"), exit_record)
+    cgroups.remove(request["group"])
+    return int(exit_record is None)
+
+
+def _run_job(directory: str, request: dict[str, Any], wakeup_fd: int) -> dict[str, Any] | None:
+    """Run the job and return its exit record, or None if it could not be started."""
     child = Child(directory, request)
     failure = child.start()
     if failure is not None:
         os.unlink(os.path.join(directory, "job.json"))
-        cgroups.remove(request["group"])
         _respond({"errno": failure[0], "error": failure[1]})
-        return 1
+        return None
     _respond({"pid": child.pid})
-    JobMonitor(directory, request, child, Writer(directory, request["output"]), wakeup_fd).run()
-    _explain_exit(child, request["group"], directory)
-    if request["clear"]:
-        _run_cleanup(request)
-    replace_json(os.path.join(directory, "exit.json"), _exit_record(child))
-    cgroups.remove(request["group"])
-    return 0
+    log = Writer(directory, request["output"])
+    JobMonitor(request, child, log, StopConditions(directory, request), wakeup_fd).run()
+    child.finish()
+    return child.exit_record()
+
+
+def _run_slot(directory: str, request: dict[str, Any], wakeup_fd: int) -> dict[str, Any]:
+    slot = Slot(directory, request, wakeup_fd)
+    slot.start()
+    _respond({"pid": os.getpid()})
+    return slot.run()
 
 
 def _install_signal_handlers() -> int:
@@ -87,30 +108,13 @@ def _respond(value: object) -> None:
     os.dup2(os.open("/dev/null", os.O_WRONLY | os.O_CLOEXEC), 1)
 
 
-def _run_cleanup(request: dict[str, Any]) -> None:
-    """Run the cleanup command, which removes anything that outlives the job's processes, and wait for it."""
-    command, handle = request["clear"], open_stdin(request)
-    pid = os.posix_spawnp(command[0], command, request["env"], file_actions=[(os.POSIX_SPAWN_DUP2, handle, 0)])
-    os.waitpid(pid, 0)
+def _write_usage(directory: str) -> None:
+    """Record the CPU time of all of the job's processes, and the peak memory of the largest one.
 
-
-def _explain_exit(child: Child, group: str, directory: str) -> None:
-    """Record the cause of an unrequested exit, if the kernel or the container engine reports one."""
-    if child.cause is not None:
-        return
-    killed = os.waitstatus_to_exitcode(child.status or 0) == -signal.SIGKILL
-    if group and killed and (reason := cgroups.oom_reason(group)):
-        child.record_cause("outOfMemory", reason)
-    elif (record := read_json(os.path.join(directory, "reason.json"))) is not None:
-        child.record_cause(record.get("cause", ""), record["reason"])
-
-
-def _exit_record(child: Child) -> dict[str, Any]:
-    code = os.waitstatus_to_exitcode(child.status or 0)
-    return {
-        "code": code if code >= 0 else None,
-        "signal": -code if code < 0 else None,
-        "at": child.ended[0],
-        "ran_seconds": child.ended[1] - child.started,
-        "reason": child.reason,
-    }
+    A process's peak includes the time before its exec, so it is meaningless unless it exceeds the shim's own.
+    """
+    job, shim = resource.getrusage(resource.RUSAGE_CHILDREN), resource.getrusage(resource.RUSAGE_SELF)
+    peak_kib = job.ru_maxrss if job.ru_maxrss > shim.ru_maxrss + FORK_MARGIN_KIB else 0
+    usage = {"cpu_seconds": job.ru_utime + job.ru_stime, "peak_memory_bytes": peak_kib * 1024}
+    with suppress(OSError):
+        replace_json(os.path.join(directory, "usage.json"), usage, sync="none")

@@ -8,14 +8,14 @@ from __future__ import annotations
 import os
 import select
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from rmctl.agent.shim.child import Child
 from rmctl.agent.shim.files import read_fence, read_json
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import FENCED, boottime, signal_each, stat, stopped_in_background
-from rmctl.resources.records.exits import NODE_SHUTDOWN
+from rmctl.resources.records.exits import NODE_SHUTDOWN, time_limit_exceeded
 
 STRAY_GRACE_SECONDS = 2.0
 FENCE_GRACE_SECONDS = 10.0
@@ -25,28 +25,68 @@ MAX_WAIT_SECONDS = 86400.0
 CHUNK = 64 * 1024
 
 
-class JobMonitor:
-    """Waits for the job to exit, and stops it on request or when the fence expires."""
+class Stop(NamedTuple):
+    cause: str
+    reason: str
+    grace: float
 
-    def __init__(self, directory: str, request: dict[str, Any], child: Child, log: Writer, wakeup_fd: int) -> None:
+
+class StopConditions:
+    """What stops a whole instance: a request, the machine's shutdown, or the fence. `first` is the earliest so far."""
+
+    def __init__(self, directory: str, request: dict[str, Any]) -> None:
         self._stop_file = os.path.join(directory, "stop.json")
         self._grace: float = request["grace"]
         self._fence: str | None = request["fence"]
-        self._fence_at = read_fence(self._fence) if self._fence else None
+        self.fence_at = read_fence(self._fence) if self._fence else None
+        self.first: Stop | None = None
+
+    def read_request(self, *, terminated: bool) -> Stop | None:
+        """Return the requested stop, if any. `terminated` is True if the shim has received SIGTERM."""
+        if (request := read_json(self._stop_file)) is not None:
+            return self._record(Stop(request.get("cause", ""), request["reason"], request["grace"]))
+        return self._record(Stop("nodeShutdown", NODE_SHUTDOWN, self._grace)) if terminated else None
+
+    def check_fence(self, now: float) -> Stop | None:
+        """Return a stop once, when the fence has expired."""
+        if self._fence is None or self.fence_at is None or now < self.fence_at:
+            return None
+        self.fence_at = read_fence(self._fence)
+        if now < self.fence_at:
+            return None
+        self.fence_at = None
+        return self._record(Stop("fenced", FENCED, min(FENCE_GRACE_SECONDS, self._grace)))
+
+    def _record(self, stop: Stop) -> Stop:
+        self.first = self.first or stop
+        return stop
+
+
+class JobMonitor:
+    """Waits for a job or task to exit, and stops it at its time limit or when its instance has to stop."""
+
+    def __init__(
+        self, request: dict[str, Any], child: Child, log: Writer, stops: StopConditions, wakeup_fd: int
+    ) -> None:
+        self._grace: float = request["grace"]
+        self._limit_seconds: float = request.get("time_limit", 0)
+        self._limit_at = child.started + self._limit_seconds if self._limit_seconds else None
         self._strays_at: float | None = None
         self._child = child
         self._log = log
+        self._stops = stops
         self._wakeup_fd = wakeup_fd
         self._poller = select.poll()
         self._poller.register(wakeup_fd, select.POLLIN)
         self._poller.register(child.output, select.POLLIN)
 
-    def run(self) -> None:
-        """Run until all of the job's processes have exited."""
-        self._read_stop_request(running=True, terminated=False)
+    def run(self, until: float | None = None) -> bool:
+        """Run until all processes have exited and return True, or return False at `until`, in seconds since boot."""
+        self._stop(self._stops.read_request(terminated=False), running=self._child.status is None)
         while not self._has_ended():
-            timeout = self._next_timeout()
-            for handle, _ in self._poller.poll(None if timeout is None else min(timeout, MAX_WAIT_SECONDS) * 1000):
+            if until is not None and boottime() >= until:
+                return False
+            for handle in poll(self._poller, until, *self._list_deadlines()):
                 if handle == self._wakeup_fd:
                     self._handle_signals()
                 else:
@@ -54,6 +94,7 @@ class JobMonitor:
             self._apply_deadlines()
         self._drain(4096)
         self._log.finish()
+        return True
 
     def _has_ended(self) -> bool:
         if self._child.status is None:
@@ -71,21 +112,17 @@ class JobMonitor:
             signal_each(remaining, signal.SIGKILL)
         return not remaining
 
-    def _next_timeout(self) -> float | None:
-        """Return the seconds until the next deadline, or None if there is none."""
+    def _list_deadlines(self) -> tuple[float | None, ...]:
         if self._child.status is not None:
-            return SCAN_SECONDS
-        due = [at for at in (self._child.kill_at, self._fence_at) if at is not None]
-        return max(0.0, min(due) - boottime()) if due else None
+            return (boottime() + SCAN_SECONDS,)
+        return self._child.kill_at, self._stops.fence_at, self._limit_at
 
     def _apply_deadlines(self) -> None:
-        now = boottime()
-        if self._fence is not None and self._fence_at is not None and now >= self._fence_at:
-            self._fence_at = read_fence(self._fence)
-            if now >= self._fence_at:
-                self._fence_at = None
-                grace = min(FENCE_GRACE_SECONDS, self._grace)
-                self._stop("fenced", FENCED, grace, running=self._child.status is None)
+        now, running = boottime(), self._child.status is None
+        self._stop(self._stops.check_fence(now), running=running)
+        if running and self._limit_at is not None and now >= self._limit_at:
+            self._limit_at = None
+            self._stop(Stop("timeLimit", time_limit_exceeded(self._limit_seconds), self._grace), running=True)
         if self._child.status is None and self._child.kill_at is not None and now >= self._child.kill_at:
             self._child.kill()
             self._child.kill_at = now + SCAN_SECONDS
@@ -98,21 +135,16 @@ class JobMonitor:
         running = self._child.status is None
         with suppress(BlockingIOError):
             while received := os.read(self._wakeup_fd, 4096):
-                self._read_stop_request(running=running, terminated=signal.SIGTERM in received)
+                self._stop(self._stops.read_request(terminated=signal.SIGTERM in received), running=running)
                 self._child.reap()
 
-    def _read_stop_request(self, *, running: bool, terminated: bool) -> None:
-        stop_request = read_json(self._stop_file)
-        if stop_request is not None:
-            self._stop(stop_request.get("cause", ""), stop_request["reason"], stop_request["grace"], running=running)
-        elif terminated:
-            self._stop("nodeShutdown", NODE_SHUTDOWN, self._grace, running=running)
-
-    def _stop(self, cause: str, reason: str, grace: float, *, running: bool) -> None:
+    def _stop(self, stop: Stop | None, *, running: bool) -> None:
         """Stop the job. The first cause wins, and none is recorded if the job had already exited on its own."""
+        if stop is None:
+            return
         if running and self._child.cause is None:
-            self._child.record_cause(cause, reason)
-        self._child.stop(grace)
+            self._child.record_cause(stop.cause, stop.reason)
+        self._child.stop(stop.grace)
 
     def _drain(self, chunks: int) -> None:
         for _ in range(chunks):
@@ -125,3 +157,10 @@ class JobMonitor:
                     self._poller.unregister(self._child.output)
                 return
             self._log.write(data)
+
+
+def poll(poller: select.poll, *deadlines: float | None) -> list[int]:
+    """Wait until the earliest deadline, in seconds since boot, at the latest. Return the descriptors that are ready."""
+    due = [at for at in deadlines if at is not None]
+    timeout_ms = min(max(0.0, min(due) - boottime()), MAX_WAIT_SECONDS) * 1000 if due else None
+    return [handle for handle, _ in poller.poll(timeout_ms)]

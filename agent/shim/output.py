@@ -37,10 +37,12 @@ DELETED = "deleted"
 class Writer:
     """Writes a job's output without ever blocking the job. On a full disk, output is dropped and the loss is logged.
 
-    `config` holds the log directory, the number of bytes to retain, the secrets, and the instance's identity.
+    `config` holds the log directory, the number of bytes to retain, the secrets, and the instance's identity. If the
+    directory is `shared` by instances that run concurrently, the limit applies to each one's own files.
     """
 
-    def __init__(self, instance: str, config: dict[str, Any]) -> None:
+    def __init__(self, instance: str, config: dict[str, Any], *, shared: bool = False) -> None:
+        self._own_numbers: list[int] | None = [] if shared else None
         self._instance = instance
         self._directory: str = config["folder"]
         self._retained_bytes: int = config["keep"]
@@ -58,11 +60,16 @@ class Writer:
         self._lost_since = 0.0
         self._problem = ""
 
+    @property
+    def offset(self) -> int:
+        """The number of output bytes so far, including lost ones."""
+        return self._before + self._size + self._lost
+
     def write(self, data: bytes) -> None:
         self._write(self._secrets.mask(data))
 
     def finish(self) -> None:
-        """Flush the remaining output after the job has exited."""
+        """Flush the remaining output after the job or task has exited."""
         self._write(self._secrets.flush())
         if self._lost:
             with suppress(OSError):
@@ -112,10 +119,8 @@ class Writer:
         os.makedirs(self._directory, PRIVATE_DIRECTORY, exist_ok=True)
         with suppress(FileNotFoundError):
             os.unlink(os.path.join(self._directory, DELETED))
-        number = max(list_file_numbers(self._directory), default=0) + 1
-        path = os.path.join(self._directory, f"{number:06}")
-        before = self._before + self._size + self._lost
-        times = os.open(f"{path}.times", CREATE_FLAGS, PRIVATE_FILE)
+        number, times = self._claim_number()
+        path, before = os.path.join(self._directory, f"{number:06}"), self.offset
         try:
             os.write(times, json.dumps({**self._facts, "began": time.time(), "before": before}).encode() + b"\n")
             file = os.open(f"{path}.log", CREATE_FLAGS, PRIVATE_FILE)
@@ -128,7 +133,18 @@ class Writer:
                 os.close(handle)
         self._file, self._times, self._size, self._last_mark_at, self._before = file, times, 0, 0.0, before
         self._link(f"{path}.log")
-        _trim(self._directory, self._retained_bytes - self._max_file_bytes)
+        numbers = list_file_numbers(self._directory) if self._own_numbers is None else [*self._own_numbers, number]
+        retained = _trim(self._directory, numbers, self._retained_bytes - self._max_file_bytes)
+        if self._own_numbers is not None:
+            self._own_numbers = retained
+
+    def _claim_number(self) -> tuple[int, int]:
+        """Create the next times file that no other instance has taken, and return its number and descriptor."""
+        number = max(list_file_numbers(self._directory), default=0)
+        while True:
+            number += 1
+            with suppress(FileExistsError):
+                return number, os.open(os.path.join(self._directory, f"{number:06}.times"), CREATE_FLAGS, PRIVATE_FILE)
 
     def _link(self, path: str) -> None:
         """Point `log` at the newest file, and `log.1` at the previous one."""
@@ -167,15 +183,21 @@ def remove(directory: str | os.PathLike[str], number: int) -> None:
             os.unlink(os.path.join(directory, name))
 
 
-def _trim(directory: str, keep: int) -> None:
-    """Remove the oldest files until the rest total at most `keep` bytes. The newest file is never removed."""
-    file_numbers = list_file_numbers(directory)
-    sizes = {number: os.stat(os.path.join(directory, f"{number:06}.log")).st_size for number in file_numbers}
-    for number in file_numbers[:-1]:
+def _trim(directory: str, numbers: list[int], keep: int) -> list[int]:
+    """Remove the oldest of these files until the rest total at most `keep` bytes, and return the rest.
+
+    The newest file is never removed.
+    """
+    sizes = {}
+    for number in numbers:
+        with suppress(FileNotFoundError):  # the agent has removed it to free disk space
+            sizes[number] = os.stat(os.path.join(directory, f"{number:06}.log")).st_size
+    for number in list(sizes)[:-1]:
         if sum(sizes.values()) <= keep:
-            return
+            break
         remove(directory, number)
         del sizes[number]
+    return list(sizes)
 
 
 class Tail(NamedTuple):

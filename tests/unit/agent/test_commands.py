@@ -42,7 +42,7 @@ async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_defer
     supervisor = RecordingSupervisor(
         tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images
     )
-    commands = CommandExecutor(journal, supervisor, LogShipper(supervisor, outbox), images)
+    commands = CommandExecutor(journal, supervisor, LogShipper(supervisor, outbox), images, outbox)
     stop = await commands.execute(wire.Command(effect_id="e1", stop=wire.Stop(instance_id="i1")))
     start = await commands.execute(wire.Command(effect_id="e2", start=wire.Start(instance_id="i2")))
     assert (stop.outcome, start.outcome) == (wire.Result.DEFERRED, wire.Result.DEFERRED)

@@ -80,7 +80,7 @@ def parts(tmp_path: Path) -> AgentComponents:
         outbox,
         supervisor,
         tails,
-        CommandExecutor(journal, supervisor, tails, images),
+        CommandExecutor(journal, supervisor, tails, images, outbox),
         images,
         EpochFile(tmp_path / "epoch"),
     )

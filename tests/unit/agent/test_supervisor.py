@@ -121,7 +121,8 @@ async def test_a_watcher_that_keeps_failing_stops_the_agent(tmp_path: Path) -> N
 async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         journal = Journal(tmp_path / "journal")
-        commands = CommandExecutor(journal, node.supervisor, LogShipper(node.supervisor, Outbox(journal)), node.images)
+        outbox = Outbox(journal)
+        commands = CommandExecutor(journal, node.supervisor, LogShipper(node.supervisor, outbox), node.images, outbox)
         instance = touching("a").instance
         start = wire.Start(job_uid="a", instance_id=instance, job=JOB, command=["sh", "-c", "echo $$ >> pids; exit 3"])
         command = wire.Command(effect_id="e", start=start)

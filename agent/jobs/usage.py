@@ -1,0 +1,138 @@
+"""Samples the resource usage of all running instances."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+import anyio
+
+from rmctl.agent.containers.engine import EngineError
+from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.hardware.gpu_usage import GpuMeter
+from rmctl.agent.jobs.environment import gpus_of
+from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.jobs.process_usage import ProcessTable, Reading, find_own_cgroup, is_container_init, read_cgroup
+from rmctl.agent.shim import cgroups
+from rmctl.agent.shim.processes import boottime
+from rmctl.agent.tasks import wait_in_thread
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.records.resource_usage import Consumption
+
+HEARTBEATS_PER_SAMPLE = 2
+MIN_INTERVAL_SECONDS = 1.0
+ENGINE_TIMEOUT_SECONDS = 5.0
+
+
+@dataclass
+class Meter:
+    """The state of one instance's measurement. `root` is its shim, or the first process of its container."""
+
+    sampled_at: float
+    root: int = 0
+    root_start_time: int | None = None
+    cgroup: str = ""
+    earlier_cpu_seconds: float = 0.0
+    """The CPU time of a slot's previous containers."""
+    pids: set[int] = field(default_factory=set)
+
+
+class UsageSampler:
+    """Takes samples in the background, for the session to send with its heartbeats."""
+
+    def __init__(self, instances: Callable[[], Sequence[JobInstance]], images: ImageManager, cgroup_root: str) -> None:
+        self._instances = instances
+        self._images = images
+        self._cgroup_root = cgroup_root
+        self._gpus: GpuMeter | None = None
+        self._meters: WeakKeyDictionary[JobInstance, Meter] = WeakKeyDictionary()
+        self._latest: wire.Usage | None = None
+
+    def use_gpu_meter(self, meter: GpuMeter) -> None:
+        self._gpus = meter
+
+    async def run(self, heartbeat_seconds: float) -> None:
+        """Take samples until cancelled."""
+        while True:
+            await anyio.sleep(max(MIN_INTERVAL_SECONDS, HEARTBEATS_PER_SAMPLE * heartbeat_seconds))
+            self._latest = await self.sample()
+
+    def take(self) -> wire.Usage | None:
+        """Return the latest samples, unless they have already been taken."""
+        latest, self._latest = self._latest, None
+        return latest
+
+    async def sample(self) -> wire.Usage | None:
+        """Measure the running instances and update their consumption. Returns None if there are none."""
+        meters = {
+            instance: self._meters.setdefault(instance, Meter(instance.started))
+            for instance in self._instances()
+            if instance.facts.alive and instance.facts.pid
+        }
+        with anyio.move_on_after(ENGINE_TIMEOUT_SECONDS):
+            for instance, meter in meters.items():
+                if instance.request.image and not meter.root:
+                    await self._find_container(instance, meter)
+        return await wait_in_thread(self._measure_all, meters) if meters else None
+
+    async def _find_container(self, instance: JobInstance, meter: Meter) -> None:
+        with suppress(EngineError):
+            state = await self._images.call(lambda engine: engine.find_container(instance.request.instance))
+            pid = (state or {}).get("Pid")
+            if isinstance(pid, int) and is_container_init(pid):
+                meter.root = pid
+
+    def _measure_all(self, meters: dict[JobInstance, Meter]) -> wire.Usage:
+        processes, now = ProcessTable(), boottime()
+        samples: dict[str, wire.InstanceUsage] = {}
+        holders: defaultdict[str, dict[str, set[int]]] = defaultdict(dict)
+        for instance, meter in meters.items():
+            read = _read_container if instance.request.image else self._read_processes
+            if (reading := read(instance, meter, processes)) is not None:
+                samples[instance.facts.id] = _to_sample(instance, meter, reading, now)
+            for device in gpus_of(instance.request.devices):
+                holders[device][instance.facts.id] = meter.pids
+        for instance_id, usage in ({} if self._gpus is None else self._gpus.measure(holders)).items():
+            if instance_id in samples:
+                samples[instance_id].MergeFrom(
+                    wire.InstanceUsage(gpu_milli=usage.milli, gpu_memory_bytes=usage.memory_bytes)
+                )
+        return wire.Usage(instances=samples.values())
+
+    def _read_processes(self, instance: JobInstance, meter: Meter, processes: ProcessTable) -> Reading | None:
+        if not meter.root and (record := instance.directory.shim()) is not None:
+            meter.root, meter.root_start_time = record.pid, record.start_time
+            meter.cgroup = cgroups.path_of(self._cgroup_root, instance.request.instance)
+        shim = processes.find(meter.root)
+        if shim is None or shim.start_time != meter.root_start_time:
+            return None
+        meter.pids = processes.list_descendants(meter.root)
+        return (meter.cgroup and read_cgroup(meter.cgroup)) or processes.read(meter.pids, shim)
+
+
+def _read_container(instance: JobInstance, meter: Meter, processes: ProcessTable) -> Reading | None:
+    init = processes.find(meter.root)
+    if init is None or meter.root_start_time not in (None, init.start_time):  # a slot may have started another one
+        meter.root, meter.root_start_time, meter.pids = 0, None, set()
+        meter.earlier_cpu_seconds = instance.sampled.cpu_seconds
+        return None
+    if meter.root_start_time is None:
+        meter.root_start_time, meter.cgroup = init.start_time, find_own_cgroup(meter.root, init.parent)
+    meter.pids = {meter.root, *processes.list_descendants(meter.root)}
+    reading = (meter.cgroup and read_cgroup(meter.cgroup)) or processes.read(meter.pids)
+    return reading._replace(cpu_seconds=meter.earlier_cpu_seconds + reading.cpu_seconds)
+
+
+def _to_sample(instance: JobInstance, meter: Meter, reading: Reading, now: float) -> wire.InstanceUsage:
+    before = instance.sampled
+    after = instance.sampled = before.at_least(Consumption(reading.cpu_seconds, reading.memory_bytes))
+    seconds, meter.sampled_at = now - meter.sampled_at, now
+    return wire.InstanceUsage(
+        instance_id=instance.facts.id,
+        cpu_milli=round(1000 * (after.cpu_seconds - before.cpu_seconds) / seconds),
+        memory_bytes=reading.memory_bytes,
+        consumption=wire.Consumption(**vars(after)),
+    )
