@@ -143,6 +143,7 @@ class Agent:
             raise InvalidSettings(f'--share: "{relative}" is not an absolute path')
         self._images = ImageManager(settings.engine, settings.data / "images.json", self._engine_changed)
         self._inventory = inventory.read_inventory(settings)
+        self._permanent_drivers = len(self._inventory.drivers)
         self._token = identity.parse_token(settings.token) if settings.token else None
         settings.data.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
         self._lock = _lock_directory(settings.data)
@@ -276,7 +277,7 @@ class Agent:
 
     def _hello(self) -> wire.Hello:
         self._inventory.images[:] = self._images.references
-        del self._inventory.drivers[1:]
+        del self._inventory.drivers[self._permanent_drivers :]
         if self._images.version:
             self._inventory.drivers.add(id="container", version=self._images.version, kinds=["image"])
         return wire.Hello(

@@ -50,7 +50,10 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
         nics=_nics(),
         utilization_cap=1.0,
         machine_id=machine_id(),
-        drivers=[wire.Driver(id="process", version=VERSION, kinds=["command"])],
+        drivers=[
+            wire.Driver(id="process", version=VERSION, kinds=["command"]),
+            wire.Driver(id="batch", version=VERSION),
+        ],
     )
 
 

@@ -1,4 +1,4 @@
-"""`rmctl top`: shows the claimed capacity of nodes, pools and projects, and the jobs with the largest claims."""
+"""`rmctl top`: shows the claimed capacity of nodes, pools and projects, and the resource usage of jobs."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
 from rmctl.cli.typer_app import AllProjects
 from rmctl.cli.views.claims import Row, node_table, pool_table, project_table
 from rmctl.cli.views.summary import PROJECT
+from rmctl.cli.views.usage import format_job_usage, used_vcpus, with_usage
 from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
 from rmctl.resources.quantities import format_number, format_requirements
 
 KINDS = (POOL, NODE, JOB)
 PROJECTS = ("project", "projects")
-JOBS = ("NAME", "VCPU", "REQUESTS", "NODE", "RESTARTS")
+JOBS = ("NAME", "VCPU", "REQUESTS", "USAGE", "NODE", "RESTARTS")
 
 
 def top(
@@ -35,13 +36,15 @@ def top(
     all_projects: AllProjects = False,
     no_headers: Annotated[bool, typer.Option("--no-headers", help="omit the header")] = False,
 ) -> int:
-    """Show claimed capacity, highest first. A claim is what a job requests, not what it actually uses."""
+    """Show claimed capacity, highest first. For jobs, also show actual usage, and sort by CPU usage."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
     kind = POOL if what in PROJECTS else find_kind(what, KINDS)
     if kind is None:
         raise UsageError(f'"{what}": expected nodes, pools, projects or jobs')
     items = fetch_all(session, kind, project=ALL_PROJECTS if all_projects else "").items
+    if kind is JOB:
+        items = with_usage(session, items, all_projects=all_projects)
     if output_format:
         emit(as_list(items), output_format)
         return 0
@@ -64,7 +67,7 @@ def top(
 
 
 def _job_table(jobs: list[Document], *, all_projects: bool) -> list[Row]:
-    ranked = sorted(jobs, key=lambda job: (-_claimed(job), title(job)))
+    ranked = sorted(jobs, key=lambda job: (-used_vcpus(job), -_claimed(job), title(job)))
     if all_projects:
         return [(PROJECT, *JOBS), *((namespace(job), *_job_cells(job)) for job in ranked)]
     return [JOBS, *map(_job_cells, ranked)]
@@ -74,13 +77,13 @@ def _with_visible_jobs(session: Session, nodes: list[Document]) -> list[Document
     """Rebuild each node's job list from the visible jobs, because the server omits it for project-scoped tokens."""
     jobs = defaultdict(list)
     for job in _placed(fetch_all(session, JOB, project=ALL_PROJECTS).items):
-        jobs[status(job)["node"]].append(title(job))
+        jobs[status(job).get("node")].append(title(job))
     return [{**node, "status": {**status(node), "jobs": jobs[metadata(node)["name"]]}} for node in nodes]
 
 
 def _placed(jobs: list[Document]) -> list[Document]:
-    """Return the jobs that have a node, and therefore claim capacity."""
-    return [job for job in jobs if status(job).get("node")]
+    """Return the jobs that claim capacity: those with a node, and arrays whose slots are running."""
+    return [job for job in jobs if status(job).get("node") or (status(job).get("tasks") or {}).get("running")]
 
 
 def _claimed(job: Document) -> float:
@@ -94,6 +97,7 @@ def _job_cells(item: Document) -> tuple[str, ...]:
         title(item).removeprefix("job/"),
         format_number(_claimed(item)),
         format_requirements(spec(item).get("requirements") or {}),
-        str(status(item).get("node")),
+        format_job_usage(item),
+        str(status(item).get("node") or "-"),
         str(integer(restarts.get("lastHour"))),
     )

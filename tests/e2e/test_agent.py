@@ -54,6 +54,7 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
     assert (node.spec.pool, node.spec.zone) == ("local", "zone-a")
     assert dict(node.labels) == {
         "rmctl/cap.nvenc": "1",
+        "rmctl/driver.batch": VERSION,
         "rmctl/driver.process": VERSION,
         "rmctl/driver-kind.process.command": "1",
     }

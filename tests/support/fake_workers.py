@@ -19,8 +19,12 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from tests.support.fake_agents import credential_of
 
-Behavior = Literal["obeys", "refuses", "ends"]
-"""`refuses` rejects every start. With `ends`, every instance exits immediately with code 1."""
+Behavior = Literal["obeys", "refuses", "ends", "completes"]
+"""`refuses` rejects every start. With `ends`, every instance and task exits immediately with code 1.
+
+With `obeys`, they run until they are stopped. `completes` is the same, except that tasks succeed immediately.
+"""
+TASK_EXIT_CODES = {"ends": 1, "completes": 0}
 REJECTION_CODE = "JOB_REJECTED_NO_CAPACITY"
 
 
@@ -33,13 +37,14 @@ class Worker:
         self.starts = 0
         self.instances: dict[str, wire.Instance] = {}
         self._directories: dict[str, wire.JobFolder] = {}
+        self._batches: dict[str, wire.TaskBatch] = {}
         self._milli = int(vcpu * 1000)
         self._reports = 0
         self._up: asyncio.Queue[wire.Up] = asyncio.Queue()
 
     def hello(self) -> wire.Hello:
         capacity = {"capacity_milli": self._milli, "cores": self._milli // 1000, "memory_mib": 1 << 20}
-        inventory = wire.Inventory(**capacity, drivers=[wire.Driver(id="process")])
+        inventory = wire.Inventory(**capacity, drivers=[wire.Driver(id="process"), wire.Driver(id="batch")])
         return wire.Hello(
             node=self.name,
             credential=credential_of(self.name),
@@ -70,27 +75,59 @@ class Worker:
             case "stop":
                 self._end(command.stop.instance_id, signal=15)
                 self._result(command.effect_id)
+            case "start_slots":
+                for slot in command.start_slots.slots:
+                    self._start_slot(command.start_slots.start, slot)
+                self._result(command.effect_id)
+            case "run_tasks":
+                for slot_command in command.run_tasks.slots:
+                    if slot_command.stop:
+                        self._end(slot_command.instance_id, signal=15)
+                    else:
+                        self._run_batch(slot_command.instance_id, slot_command.batch)
+                self._result(command.effect_id)
             case _:
                 return
+
+    def _start_slot(self, start: wire.Start, slot: wire.Slot) -> None:
+        if slot.instance_id in self._batches:
+            return
+        self._batches[slot.instance_id] = wire.TaskBatch()
+        self.starts += 1
+        instance = self._running(start, slot)
+        instance.progress.CopyFrom(wire.SlotProgress(job_uid=start.job_uid, instance_id=slot.instance_id))
+        if self.manner == "refuses":
+            instance.progress.rejection = REJECTION_CODE
+            self.instances[slot.instance_id] = instance
+            self._end(slot.instance_id)
+        else:
+            self._report(instance)
+            self._run_batch(slot.instance_id, slot.batch)
+
+    def _run_batch(self, slot: str, batch: wire.TaskBatch) -> None:
+        if slot not in self.instances or batch.number <= self._batches[slot].number:
+            return
+        self._batches[slot] = batch
+        progress, code = self.instances[slot].progress, TASK_EXIT_CODES.get(self.manner)
+        progress.batch = batch.number
+        del progress.results[:]
+        for position, task in enumerate(batch.tasks):
+            result = {"index": task.index, "attempt": task.attempt}
+            if code is not None:
+                progress.results.add(**result, exit=wire.Exit(code=code), started_at=time.time(), ran_seconds=0.001)
+            elif position:
+                progress.results.add(**result, returned=True)
+        if batch.last and len(progress.results) == len(batch.tasks):
+            self._end(slot, code=0)
+        elif progress.results:
+            self.send(wire.Up(progress=progress))
 
     def _start(self, effect: str, start: wire.Start) -> None:
         self.starts += 1
         if self.manner == "refuses":
             self.send(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=REJECTION_CODE)))
             return
-        self._directories[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
-        now = time.time()
-        instance = wire.Instance(
-            job_uid=start.job_uid,
-            job=start.job,
-            instance_id=start.instance_id,
-            instance_key=start.instance_key,
-            attempt=start.attempt,
-            state=wire.RUNNING,
-            pid=100 + self.starts,
-            started_at=now,
-            at=now,
-        )
+        instance = self._running(start, start)
         self._report(instance)
         self._result(effect, instance.pid)
         if self.manner == "ends":
@@ -99,6 +136,21 @@ class Worker:
             instance.state, instance.ready_at = wire.READY, time.time()
             self._report(instance)
 
+    def _running(self, start: wire.Start, identity: wire.Start | wire.Slot) -> wire.Instance:
+        self._directories[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
+        now = time.time()
+        return wire.Instance(
+            job_uid=start.job_uid,
+            job=start.job,
+            instance_id=identity.instance_id,
+            instance_key=identity.instance_key,
+            attempt=identity.attempt,
+            state=wire.RUNNING,
+            pid=100 + self.starts,
+            started_at=now,
+            at=now,
+        )
+
     def _end(self, instance: str, *, code: int | None = None, signal: int | None = None) -> None:
         reported = self.instances.get(instance)
         if reported is None:
@@ -106,6 +158,10 @@ class Worker:
         reported.state, reported.at, reported.ran_seconds = wire.EXITED, time.time(), 0.05
         reported.reason = "" if signal is None else "stopped as asked"
         reported.exit.CopyFrom(wire.Exit(code=code, signal=signal))
+        batch = self._batches.get(instance)
+        if batch is not None and len(reported.progress.results) < len(batch.tasks):
+            task, stopped = batch.tasks[0], wire.Exit(signal=signal, cause="stopped")
+            reported.progress.results.add(index=task.index, attempt=task.attempt, exit=stopped, started_at=reported.at)
         self._report(reported)
         del self.instances[instance]
 

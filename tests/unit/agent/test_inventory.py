@@ -145,7 +145,8 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
     reported = read_inventory(settings(tmp_path, capacity=4, capabilities=("nvenc",), devices=path))
     assert [device.id for device in reported.devices] == ["gpu0"]
     assert [(driver.id, driver.version, list(driver.kinds)) for driver in reported.drivers] == [
-        ("process", VERSION, ["command"])
+        ("process", VERSION, ["command"]),
+        ("batch", VERSION, []),
     ]
     reported.images.append("registry.example/encoder:3")
     reported.nics.add(name="eth9", addresses=["10.0.0.9"], speed_mbit=25_000)

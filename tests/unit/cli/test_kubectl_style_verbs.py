@@ -18,7 +18,7 @@ from rmctl.cli.views.summary import Layout
 from rmctl.cli.watch import StreamingTable
 from tests.support.cli_objects import a_node, a_pool, a_running_job, an_object, the_demo
 from tests.support.cli_runs import CliResult, Rmctl
-from tests.support.fake_api import FakeApi, Request, Response, presented, status
+from tests.support.fake_api import ROOT, FakeApi, Request, Response, presented, status
 
 Golden = Callable[[str, str], None]
 MERGE = "application/merge-patch+json"
@@ -395,6 +395,16 @@ def test_top_shows_allocated_capacity(api: FakeApi, rmctl: Rmctl, golden: Golden
         "cli/top.txt", "\n".join(f"$ rmctl top {kind}\n{rmctl('top', kind).out}" for kind in ("nodes", "pools", "jobs"))
     )
     assert rmctl("top", "templates").code == 2
+
+
+def test_top_jobs_lists_the_busiest_job_first_with_its_usage_per_instance(api: FakeApi, rmctl: Rmctl) -> None:
+    jobs = the_demo()["jobs"]
+    next(job for job in jobs if job["metadata"]["name"] == "hello.primary.web")["metadata"]["uid"] = "busy"
+    api.lists("jobs", *jobs)
+    used = {"vcpu": 3.0, "memoryBytes": 2**21, "gpu": 1.5, "gpuMemoryBytes": 2**31}
+    api.on(f"GET {ROOT}/jobs/usage", Response({"items": [{"uid": "busy", "instances": 2, "used": used}]}))
+    first = rmctl("top", "jobs", "--no-headers").out.splitlines()[0]
+    assert "  1.5 vCPU, 1.0 MiB memory, 0.75 gpu, 1.0 GiB GPU memory (average of 2)  " in first
 
 
 def test_api_resources_lists_the_kinds(api: FakeApi, rmctl: Rmctl) -> None:
