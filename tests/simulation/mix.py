@@ -116,13 +116,13 @@ class Mix:
         return [BUNDLE] if self.service is None else [BUNDLE, SERVICE]
 
     def apply(self) -> None:
-        self._apply(BUNDLE, self.bundle)
+        self.apply_manifest(BUNDLE, self.bundle)
 
     def apply_service(self) -> None:
         assert self.service is not None
-        self._apply(SERVICE, self.service)
+        self.apply_manifest(SERVICE, self.service)
 
-    def _apply(self, ref: Ref, manifest: Document) -> None:
+    def apply_manifest(self, ref: Ref, manifest: Document) -> None:
         """Retry the request until it succeeds."""
         document = deepcopy(manifest)
 

@@ -168,7 +168,7 @@ class ElasticFleet:
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]
         self.audit = MachineAudit(self.store, self.clock, [machines])
-        controllers = {controller.kind: controller for controller in CONTROLLERS}
+        controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
         self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=SCHEDULING)
         self.manager.take_over()
         self.manager.fleet.hydrate()
