@@ -6,9 +6,11 @@ import difflib
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 from rmctl.controllers.array_rules import change_errors
+from rmctl.controllers.dependency_rules import check_dependencies
 from rmctl.controllers.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
@@ -134,7 +136,8 @@ def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expecte
 
 
 def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
-    problems = _own_pool(spec, lookups) + _service_name_conflict(ref, lookups)
+    problems, warnings = check_dependencies(ref.name, spec, partial(lookups.bundle, ref.project))
+    problems += _own_pool(spec, lookups) + _service_name_conflict(ref, lookups)
     problems += change_errors(spec, lookups.stored(ref))
     if spec.resilience_policy is not None:
         problems += _pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
@@ -144,7 +147,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
         problems += _parameters(ref, jobs, lookups) + _schedules(ref, jobs, lookups) + _addresses(spec, jobs)
     except Invalid as invalid:
         return [*problems, *invalid.errors], []
-    return problems, _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs)
+    return problems, warnings + _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs)
 
 
 def _bundle_warnings(jobs: Iterable[ExpectedJob]) -> list[str]:

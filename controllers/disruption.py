@@ -91,6 +91,8 @@ def may_disrupt(job: Job, siblings: Sequence[Job], request: Request, budget: Bud
 
     Co-located jobs move together: all of them must be allowed, and they do not wait for each other's permits.
     """
+    if request.urgency < Urgency.OVERRIDE and (member := running_gang_member(job, siblings)) is not None:
+        return Wait("RunningToCompletion", member)
     group = co_located(job, siblings) if request.cause == "move" else []
     moving = {job.uid, *(member.uid for member in group)}
     others = [sibling for sibling in siblings if sibling.uid not in moving]
@@ -160,6 +162,14 @@ def is_running_to_completion(job: Job) -> bool:
     return job.status.phase in ("starting", "running") and (job.status.instance_id or job.status.tasks) is not None
 
 
+def running_gang_member(job: Job, siblings: Sequence[Job]) -> Job | None:
+    """Return a running member of the job's gang, preferably the job itself. Disrupting one member stops them all."""
+    if job.spec.gang_size is None:
+        return None
+    members = (other for other in (job, *siblings) if is_same_group(job, other) and not other.deleting)
+    return next((other for other in members if other.status.phase == "running" and other.status.gang is not None), None)
+
+
 def is_same_group(job: Job, other: Job) -> bool:
     return job.spec.node_service or other.spec.entry == job.spec.entry
 
@@ -173,7 +183,7 @@ def peers_of(job: Job, siblings: Sequence[Job], *, with_stopped: bool) -> list[J
         other
         for other in siblings
         if is_same_group(job, other) and not other.deleting
-        if other.status.phase != "completed" and other.spec.schedule is None
+        if other.status.phase != "completed" and other.spec.schedule is None and other.spec.gang_size is None
         if with_stopped or other.spec.active or is_serving(other)
     ]
 

@@ -9,17 +9,19 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from rmctl.controllers.array_rules import array_problems
+from rmctl.controllers.gang_rules import gang_conflicts, gang_fields
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
 from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references
 from rmctl.resources.kinds.template import TemplateSpec
-from rmctl.resources.labels import SCHEDULE_LABEL, USES_OTHERS, uses_label
+from rmctl.resources.labels import HAS_DEPENDENCIES, SCHEDULE_LABEL, USES_OTHERS, after_label, uses_label
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -42,6 +44,7 @@ ENTRY_ONLY_FIELDS = (
     "exclusive",
     "singleUse",
     "runToCompletion",
+    "gang",
     "startDateTime",
 )
 PROCESS_FIELDS = {
@@ -54,6 +57,7 @@ PROCESS_FIELDS = {
     "parameters",
     "restarted_at",
     "node",
+    "gang_size",
 }
 FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """The failure policy fields. Changing them does not restart a running instance."""
@@ -128,6 +132,7 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
         if (job := _job(name, role, spec, index, member, merged[index], rules, errors)) is not None
     ]
     expected = [_with_reference_labels(replace(job, texts=texts) if texts else job) for job in expected]
+    expected = [_with_dependencies(job, expected) if job.spec.after else job for job in expected]
     errors += [error for job in expected for error in _without_port(job)]
     errors += [
         FieldError(f"spec.jobs[{job.entry}].{field}", problem)
@@ -264,13 +269,19 @@ def _job(
         "requirements": _normalize(requirements),
         **({"parameters": parameters} if parameters else {}),
         **_from_bundle(spec, entry, key.job, rules, backup=backup),
+        **gang_fields(entry, merged),
     }
     try:
         parsed = parse(JobSpec, document, path=f"spec.jobs[{index}]")
     except Invalid as invalid:
         errors.extend(invalid.errors)
         return None
-    field_errors = [*_without_image(parsed), *_misplaced_files(parsed), *_never_completing(parsed)]
+    field_errors = [
+        *_without_image(parsed),
+        *_misplaced_files(parsed),
+        *_never_completing(parsed),
+        *gang_conflicts(parsed),
+    ]
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
     labels = {
         BUNDLE_LABEL: key.bundle,
@@ -286,6 +297,18 @@ def _with_reference_labels(job: ExpectedJob) -> ExpectedJob:
     """Add a label for each other bundle that the job references, so that address changes there trigger a reconcile."""
     others = {uses_label(reference.bundle): "true" for reference in job.references if reference.bundle}
     return replace(job, labels={**job.labels, USES_OTHERS: "true", **others}) if others else job
+
+
+def _with_dependencies(job: ExpectedJob, jobs: Iterable[ExpectedJob]) -> ExpectedJob:
+    """Label a job with the bundles that it waits for, and record whether a sibling needs its address to start."""
+    bundle, names = job.key.bundle, (job.spec.job_name, job.spec.entry)
+    labels = {after_label(EntryKey.parse(name, bundle).bundle): "true" for name in job.spec.after}
+    job = replace(job, labels={**job.labels, HAS_DEPENDENCIES: "true", **labels})
+    references = (reference for other in jobs if other.spec.entry != job.spec.entry for reference in other.references)
+    if not any(reference.job in names and reference.bundle in ("", bundle) for reference in references):
+        return job
+    spec = job.spec.model_copy(update={"address_in_use": True})
+    return replace(job, document={**job.document, "addressInUse": True}, spec=spec)
 
 
 def _without_port(job: ExpectedJob) -> Iterator[FieldError]:

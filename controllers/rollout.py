@@ -58,6 +58,8 @@ class Member:
     """The reason why the job cannot become ready without operator intervention."""
     detail: str = ""
     """The reason why the job is not ready."""
+    gated: bool = False
+    """True if the job is `busy` because it is waiting for its `after` dependencies rather than for a permit."""
 
 
 @dataclass(frozen=True)
@@ -244,6 +246,8 @@ class _Rollout:
         reason: SuspensionReason | None = None
         if halt is None and not unready:
             reason = "MinReady" if settling else "Canary"
+        elif halt is None and all(member.gated for member in unready) and not settling and self.has_passed_canary():
+            reason = "Canary"  # the gated jobs may be waiting for the rest of that group
         elif halt is None and unready and all(member.state == "busy" for member in unready):
             reason = "Busy"
         progress = _with_suspension(self.progress, reason, self.now).model_copy(
@@ -312,6 +316,15 @@ class _Rollout:
     def has_passed(self, member: Member) -> bool:
         seconds = self.policy.min_ready_seconds
         return member.state == "ready" and (not seconds or self.now >= member.ready_since + seconds)
+
+    def has_passed_canary(self) -> bool:
+        """Return True if some group's canaries are ready, and its other jobs are waiting for a promotion."""
+        watched = self.watched()
+        groups = {m.group: [other for other in watched if other.group == m.group] for m in self.outdated()}
+        return any(
+            group in self.groups and self.canaries_left(group, members) == 0 and all(map(self.has_passed, members))
+            for group, members in groups.items()
+        )
 
     def changed_count(self, group: str, watched: Sequence[Member]) -> int:
         return max(len(watched) - self.groups[group].unchanged, 0)

@@ -68,11 +68,14 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
         is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
         failure = Failure(last.at, _describe_exit(last), excused or is_old_run)
+    waits_for = status.deferred.reason if status.deferred is not None else "" if ready is None else ready.reason
+    gated = state == "unready" and observed and waits_for == "WaitingForJob"
     return Member(
         name=job.name,
         label=label,
         group=group,
-        state=state,
+        state="busy" if gated else state,
+        gated=gated,
         backup=job.spec.role == "backup",
         serving=is_serving(job),
         exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ from rmctl.placement.fleet import FleetView
 from rmctl.placement.planner import Seed
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request
-from rmctl.placement.result import Placed, Unschedulable
+from rmctl.placement.result import Placed, Plan, Unschedulable
 from rmctl.placement.search.search import place
 
 FABRIC = "fabric.domain"
@@ -24,24 +24,35 @@ class Gang(NamedTuple):
     reason: str = ""
     domain: str | None = None
     """The value of the domain label that all the members' nodes share, or None if the gang is not in one domain."""
+    plan: Plan | None = None
+    """The plan for the member that does not fit or, if all of them fit, for the first member."""
 
 
 def gang(
     request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int, domain: str = FABRIC, seed: Seed = None
 ) -> Gang:
-    """Place all `size` members of a gang, or none of them. The fleet view is not modified.
+    """Place `size` identical members, as `place_all` does."""
+    requests = [member_request(request, number) for number in range(size)]
+    return place_all(requests, fleet, policy, domain=domain, seed=seed)
+
+
+def place_all(
+    requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, *, domain: str = FABRIC, seed: Seed = None
+) -> Gang:
+    """Place every request on an existing node, or none of them. The fleet view is not modified.
 
     `domain` is the key of a node label that groups nearby nodes. The members are placed within a single such domain if
-    possible, and otherwise across a small number of domains.
+    possible, and otherwise across a small number of domains. A gang that holds a reservation goes where that is.
     """
+    is_reserved = any(fleet.held_for(request.holders) for request in requests)
     candidates = [
         candidate
-        for value in _list_domains(request, fleet, domain)
-        if (candidate := _place_in_domain(request, fleet, policy, size, domain, value, seed)) is not None
+        for value in (() if is_reserved else _list_domains(requests[0], fleet, domain))
+        if (candidate := _place_in_domain(requests, fleet, policy, domain, value, seed)) is not None
     ]
     if candidates:
         return min(candidates, key=lambda candidate: (_sort_key(candidate), candidate[0].domain))[0]
-    return _place_anywhere(request, fleet, policy, size, domain, seed)
+    return _place_anywhere(requests, fleet, policy, None if is_reserved else domain, seed)
 
 
 RankedGang = tuple[Gang, tuple[tuple[int, ...], ...]]
@@ -50,7 +61,7 @@ RankedGang = tuple[Gang, tuple[tuple[int, ...], ...]]
 
 def _sort_key(group: RankedGang) -> tuple[int, ...]:
     """Sort key that orders gangs by the sum of their members' ranking keys, greatest first."""
-    return tuple(-sum(level) for level in zip(*group[1], strict=True))
+    return tuple(-sum(level) for level in zip(*filter(None, group[1]), strict=True))
 
 
 def _list_domains(request: Request, fleet: FleetView, domain: str) -> list[str]:
@@ -59,50 +70,60 @@ def _list_domains(request: Request, fleet: FleetView, domain: str) -> list[str]:
 
 
 def _place_in_domain(
-    request: Request, fleet: FleetView, policy: PoolPolicy, size: int, domain: str, value: str, seed: Seed
+    requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, domain: str, value: str, seed: Seed
 ) -> RankedGang | None:
-    domain_request = replace(request, labels={**request.labels, domain: value})
     scratch = fleet.copy()
-    members, keys = [], []
-    for number in range(size):
-        result = place(member_request(domain_request, number), scratch, policy, seed=seed, first=policy.ranking.top_n)
+    members, keys, plans = [], [], []
+    for number, request in enumerate(requests):
+        member = replace(request, labels={**request.labels, domain: value})
+        result = place(member, scratch, policy, seed=seed, first=policy.ranking.top_n)
         if not isinstance(result.answer, Placed):
             return None
         members.append(result.answer)
-        keys.append(next(entry.key for entry in result.ranked if entry.node == result.answer.node))
-        book_member(scratch, domain_request, result.answer, number)
-    return Gang(tuple(members), domain=value), tuple(keys)
+        keys.append(next((entry.key for entry in result.ranked if entry.node == result.answer.node), ()))
+        plans.append(result)
+        book_member(scratch, member, result.answer, number)
+    return Gang(tuple(members), domain=value, plan=plans[0]), tuple(keys)
 
 
-def _place_anywhere(request: Request, fleet: FleetView, policy: PoolPolicy, size: int, domain: str, seed: Seed) -> Gang:
+def _place_anywhere(
+    requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, domain: str | None, seed: Seed
+) -> Gang:
     """Place members one at a time, each in the domain that already has the most members and still has capacity."""
     scratch = fleet.copy()
     members: list[Placed] = []
     members_by_domain: dict[str, int] = {}
-    for number in range(size):
-        member = member_request(request, number)
+    plans: list[Plan] = []
+    for number, member in enumerate(requests):
         preferred = sorted(members_by_domain, key=lambda value: (-members_by_domain[value], value))
         attempts: Iterable[Request] = (
-            *(replace(member, labels={**member.labels, domain: value}) for value in preferred),
+            *(replace(member, labels={**member.labels, domain: value}) for value in preferred if domain),
             member,
         )
         for attempt in attempts:
-            result = place(attempt, scratch, policy, seed=seed).answer
+            plan = place(attempt, scratch, policy, seed=seed, first=0 if plans else policy.ranking.top_n)
+            result = plan.answer
             if isinstance(result, Placed):
                 break
         if not isinstance(result, Placed):
             reason = (
                 result.reason if isinstance(result, Unschedulable) else f"tier {result.tier} has no suitable node yet"
             )
-            prefix = f"{number} of {size} members fit; for the next member, " if number else ""
-            return Gang((), prefix + reason)
+            return misfit(number, len(requests), reason, plan)
+        plans.append(plan)
         members.append(result)
         book_member(scratch, member, result, number)
         node = scratch.node(result.node)
-        value = None if node is None else node.label(domain)
+        value = None if node is None or domain is None else node.label(domain)
         if value is not None:
             members_by_domain[value] = members_by_domain.get(value, 0) + 1
-    return Gang(tuple(members))
+    return Gang(tuple(members), plan=plans[0])
+
+
+def misfit(placed: int, size: int, reason: str, plan: Plan) -> Gang:
+    """Return the result for a gang of which only `placed` members fit."""
+    prefix = f"{placed} of {size} members fit; for the next member, " if placed else ""
+    return Gang((), prefix + reason, plan=plan)
 
 
 def member_request(request: Request, number: int) -> Request:
@@ -111,7 +132,7 @@ def member_request(request: Request, number: int) -> Request:
 
 def book_member(scratch: FleetView, request: Request, placed: Placed, number: int) -> None:
     """Claim a member's resources in the scratch view, so that later members cannot use them."""
-    claim = claim_for(member_request(request, number), placed.node, f"gang/{number}", placed.devices)
+    claim = claim_for(request, placed.node, f"gang/{number}", placed.devices, placed.inside)
     if request.lease:
         node = scratch.node(placed.node)
         assert node is not None

@@ -41,7 +41,7 @@ def keep_in_place(
         if placed is None:
             return ()
         members.append(placed)
-        book_member(scratch, request, placed, number)
+        book_member(scratch, member_request(request, number), placed, number)
     return tuple(members)
 
 

@@ -13,6 +13,8 @@ USES_OTHERS = "rmctl/uses-others"
 """Set on jobs that reference jobs in other bundles."""
 USES = "rmctl/uses."
 """Label prefix, followed by a bundle name, set on jobs that reference jobs in that bundle."""
+HAS_DEPENDENCIES = "rmctl/after"
+"""Set on jobs with `after`."""
 VALUE_RULE = "expected letters, digits, - _ and ., starting and ending with a letter or digit"
 
 
@@ -21,7 +23,16 @@ def uses_label(bundle: str) -> str:
 
     Long bundle names are truncated and may share a key, which only causes an extra reconcile.
     """
-    return f"{USES}{bundle[:50].rstrip('-')}"
+    return f"{USES}{_shortened(bundle)}"
+
+
+def after_label(bundle: str) -> str:
+    """Return the label key that marks jobs whose `after` names an entry of this bundle. See `uses_label`."""
+    return f"{HAS_DEPENDENCIES}.{_shortened(bundle)}"
+
+
+def _shortened(bundle: str) -> str:
+    return bundle[:50].rstrip("-")
 
 
 def pair_problem(key: str, value: str) -> str | None:

@@ -15,6 +15,8 @@ from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, TASK_INDEX, re
 INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
 INHERITED_PREFIX = "LC_"
 RESERVED = ("RM_", "NORSK_")
+SET_BY_SERVER = (RUN_TIME, MEMBER, "RM_RANK", "RM_GANG_SIZE", "RM_LEADER_ADDRESS", "RM_LEADER_PORT")
+"""The reserved variables that a start request may contain."""
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
 
@@ -150,7 +152,7 @@ def _visible_gpus(devices: Sequence[str], node_gpus: Collection[str]) -> dict[st
 def _check_variable(field: str, name: str, text: str) -> None:
     if not NAME.fullmatch(name):
         raise InvalidSpec(f"{field}: {name!r} must match {NAME.pattern}")
-    if name.startswith(RESERVED) and name not in (RUN_TIME, MEMBER):
+    if name.startswith(RESERVED) and name not in SET_BY_SERVER:
         raise InvalidSpec(f"{field}.{name}: names that start with RM_ or NORSK_ are reserved")
     if "\0" in text:
         raise InvalidSpec(f"{field}.{name}: must not contain a null character")

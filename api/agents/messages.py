@@ -37,6 +37,7 @@ from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
+from rmctl.resources.kinds.job_gang import gang_variables
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
@@ -309,6 +310,7 @@ def _start(command: StartJob) -> wire.Start:
         image=spec.image or "",
         working_dir=spec.working_dir,
         env={
+            **_gang_variables(command),
             **spec.env,
             **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
@@ -367,6 +369,11 @@ def _slot_command(slot: SlotCommand) -> wire.SlotCommand:
     if slot.batch is None:
         return wire.SlotCommand(instance_id=slot.instance, stop=True, grace_seconds=0 if slot.kill else None)
     return wire.SlotCommand(instance_id=slot.instance, batch=batch_to_wire(slot.batch))
+
+
+def _gang_variables(command: StartJob) -> dict[str, str]:
+    size = command.spec.gang_size
+    return {} if size is None else gang_variables(command.spec.rank, size, command.leader_address, command.leader_port)
 
 
 def _file(file: File) -> wire.File:

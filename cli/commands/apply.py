@@ -433,6 +433,8 @@ def _job_name(placement: Item) -> str:
 def _placement_details(placement: Item) -> Iterator[str]:
     """Yield the placement trace, and the changes that would make the job schedulable."""
     yield from str(placement.get("trace") or "").splitlines()[1:]
+    if placement.get("waitsFor"):
+        yield f"waits for {placement['waitsFor']}"
     if placement.get("missing"):
         yield f"no node in its pool has {', '.join(map(str, placement['missing']))}"
     suggestions = placement.get("wouldFit") or ()

@@ -360,7 +360,7 @@ def _rank(resource: Pending) -> tuple[bool, int, float]:
     """
     since = resource.status.waiting_since or resource.created_at
     if isinstance(resource, Reservation):
-        return not resource.spec.preempts, 0, since
+        return not resource.spec.preempts, -resource.status.priority, since
     if resource.spec.role == "backup" and _reason(resource) == "Starting":
         since = resource.status.planned_at or since  # the backup has just yielded to its primary
     return True, -resource.spec.priority, since
@@ -405,7 +405,7 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
     shape = (
         state,
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
-        job.spec.max_run_seconds,
+        (job.spec.max_run_seconds, job.spec.gang_size),
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),
         (status.excluded_node, status.excluded_reason, status.refusals, status.launches, status.instance_id),
         _follows_siblings(request) and (job.project, request.bundle, request.role, request.same_zone),

@@ -168,6 +168,13 @@ class FleetReader(Reader):
             if PAUSED not in reservation.annotations or reservation.ref == own
         )
 
+    def unbooked_reservations(self, pool: str, project: str) -> Sequence[Reservation]:
+        """Return the project's reservations in this pool that are waiting for their first booking, by name."""
+        unbooked = (
+            other for other in self._fleet.unbooked.values() if (other.spec.pool, other.project) == (pool, project)
+        )
+        return sorted(unbooked, key=lambda reservation: reservation.name)
+
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
         """Return the move slots that jobs in this job's pool or bundle are holding or waiting for."""
         return move_slots.list_related(self._tx, job.spec.pool, job.project, job.spec.bundle)

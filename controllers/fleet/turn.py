@@ -210,7 +210,15 @@ class Turn:
 
 
 def family_of(project: str, spec: JobSpec) -> Hashable:
-    return project, spec.requirements, spec.node, spec.exclusive, spec.image is None, spec.max_run_seconds
+    return (
+        project,
+        spec.requirements,
+        spec.node,
+        spec.exclusive,
+        spec.image is None,
+        spec.max_run_seconds,
+        spec.gang_size,
+    )
 
 
 def total_demand(claims: Iterable[Claim], fleet: FleetView) -> Demand:

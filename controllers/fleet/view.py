@@ -85,6 +85,8 @@ class Fleet:
         """The node services whose requirements have been computed, keyed by name."""
         self._preempting: dict[str, Reservation] = {}
         """The reservations that are preempting others, keyed by uid."""
+        self.unbooked: dict[str, Reservation] = {}
+        """The reservations that are waiting for their first booking, keyed by uid."""
         self.touched: set[tuple[str, str]] = set()
         """The (kind, name) of each pool and node whose totals have changed since the last refresh."""
 
@@ -280,6 +282,9 @@ class Fleet:
             else:
                 backlog.drop(job.uid)
         if isinstance(job, Reservation):
+            self.unbooked.pop(job.uid, None)
+            if job.is_unbooked:
+                self.unbooked[job.uid] = job
             self._preempting.pop(job.uid, None)
             if job.status.victims and not job.awaits_jobs and not job.deleting:
                 self._preempting[job.uid] = job
@@ -306,6 +311,7 @@ class Fleet:
                 self._update_service(resource)
             case Job() | Reservation():
                 self.backlog(resource.spec.pool).drop(resource.uid)
+                self.unbooked.pop(resource.uid, None)
                 self._preempting.pop(resource.uid, None)
                 self.touched.add(("pool", resource.spec.pool))
             case _:

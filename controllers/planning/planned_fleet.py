@@ -69,6 +69,15 @@ class PlannedFleet:
             )
         return node
 
+    def withdraw(self, allocation: str, job: str) -> None:
+        """Undo a job's placement, and cancel the launch of an instance that no other job would use."""
+        self.view.drop_claim(allocation)
+        for name, launch in list(self.launches.items()):
+            launch.jobs = [other for other in launch.jobs if other != job]
+            if not launch.jobs:
+                del self.launches[name]
+                self.view.remove_node(name)
+
     def supply(self, pool: str, reader: FleetReader) -> Supply:
         """Return the pool's supply, with the cost of the launches planned so far added to its spending."""
         supply = Supply.of(reader, pool)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from rmctl.controllers.dependencies import awaits_dependencies
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import ExpectedJob, needs_new_instance
 from rmctl.controllers.fleet.reader import FleetReader
@@ -22,6 +23,8 @@ from rmctl.controllers.planning.bundle_change import (
     release,
     stops_first,
 )
+from rmctl.controllers.planning.dependency_preview import claims_of, describe_wait, ended_entries
+from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_position
 from rmctl.controllers.planning.queue_preview import check_job, job_turn
@@ -99,6 +102,8 @@ class Preview:
     """A cron job's next run times, as Unix times."""
     reloads: tuple[str, ...] = ()
     """The changed files, if the job would keep running and be signalled to reload them."""
+    waits_for: str = ""
+    """The job's `after` dependencies, if it would have to wait for them."""
     warnings: tuple[str, ...] = ()
     """Warnings that the change would disrupt the job, or would be delayed. Each is worded to follow the job's name."""
 
@@ -123,7 +128,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         backlog = fleet.backlog(pool.name)
         position, turn = describe_position(backlog, job, request, tx.now), backlog.turn(job, tx.now)
     if turn is not None and not job.spec.node_service:
-        demand = demand_of([request])
+        demand = demand_of([request] * (job.spec.gang_size or 1))
         if too_large := turn.find_too_large(demand):
             return Explanation(too_large.message, (), (), f"rmctl edit {job.belongs_to}")
         if position and turn.exceeded_limit(request, demand, view):
@@ -132,11 +137,14 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
             view.put_claim(claim)
     provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
     policy = provisioner.policy
+    if job.spec.gang_size is not None:
+        book_other_members(SiblingSpec(job.ref, job.spec), specs, view, policy, tx.now)
     request, result, *_ = provisioner.assign(request, view, PLANNED, full=True)
     job_trace = trace_of(result, request, view, policy)
     if position:
         return Explanation(job_trace.sentence, _nodes(job_trace), (), None, result.rejections, position)
-    suggestions = would_fit(request, view, policy) if job_trace.outcome == "unschedulable" else ()
+    is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
+    suggestions = would_fit(request, view, policy) if is_stuck else ()
     command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
     return Explanation(job_trace.sentence, _nodes(job_trace), suggestions, command, result.rejections)
 
@@ -160,15 +168,27 @@ def preview(
     reader = PlanReader(tx, fleet)
     change = read_change(reader, bundle)
     active = [desired for desired in change.expected if _active(change, desired)]
-    last = [desired for desired in active if desired.key.wire in change.held]
-    placed = {
-        desired.key: _placed(reader, bundle, desired, change, planned, traced=traced)
-        for desired in active
-        if desired.key.wire not in change.held
-    }
+    in_order = sorted(active, key=lambda desired: len(ended_entries(bundle, desired)))
+    last = [desired for desired in in_order if desired.key.wire in change.held]
+
+    def place(desired: ExpectedJob) -> Preview:
+        with planned.view.without(claims_of(ended_entries(bundle, desired), bundle.project, planned.view)):
+            result = _placed(reader, bundle, desired, change, planned, traced=traced)
+        job = change.jobs.get(desired.key.wire)
+        may_wait = job is None or change.restarts(desired) or awaits_dependencies(job)
+        return replace(result, waits_for=describe_wait(desired.spec)) if desired.spec.after and may_wait else result
+
+    placed = {desired.key: place(desired) for desired in in_order if desired.key.wire not in change.held}
     for desired in last:
         release(reader, change.jobs[desired.key.wire], planned.view)
-    placed |= {desired.key: _placed(reader, bundle, desired, change, planned, traced=traced) for desired in last}
+    placed |= {desired.key: place(desired) for desired in last}
+    for members in partial_gangs(active, lambda desired: placed[desired.key].answer):
+        misfit = next(placed[member.key] for member in members if placed[member.key].answer in NOT_PLACED)
+        for member in members:
+            planned.withdraw(f"preview/{member.key.wire}", member.key.display_name)
+            if placed[member.key].answer not in NOT_PLACED:
+                sentence = f"its gang is placed as a whole, and {misfit.job} does not fit"
+                placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.answer)
     return tuple(
         replace(
             placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))

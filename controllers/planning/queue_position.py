@@ -21,8 +21,9 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     if position is None or turn is None:
         return ""
     nomination, fleet = turn.contender.nomination, backlog.view
-    if resource := turn.exceeded_limit(request, demand_of([request]), fleet):
-        prospect = _describe_usage(turn, resource, request, fleet)
+    demand = demand_of([request] * (job.spec.gang_size or 1))
+    if resource := turn.exceeded_limit(request, demand, fleet):
+        prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
     elif nomination is not None and nomination.nodes:
         prospect = f"{describe_held(nomination)}; {_describe_start(nomination, request, fleet, now)}"
     elif any(nominee.nodes for nominee in turn.ahead):
@@ -32,10 +33,10 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     return f"{position[0]} of {position[1]}; {prospect}"
 
 
-def _describe_usage(turn: Turn, resource: str, request: Request, fleet: FleetView) -> str:
+def _describe_usage(turn: Turn, resource: str, needed: int, request: Request, fleet: FleetView) -> str:
     used, limit = fleet.usage(request.pool).used(turn.project, resource, turn.now), turn.limits[resource]
     text = f"project {turn.project} is using {format_milli(used)} of its {format_amount(resource, limit)}"
-    if used + demand_of([request])[resource] > milli(limit):
+    if used + needed > milli(limit):
         return text
     return f"{text}, and the rest is held for its reservations or other queued jobs"
 

@@ -43,6 +43,8 @@ PLACEMENT_FIELDS = {
     "exclusive",
     "single_use",
     "run_to_completion",
+    "after",
+    "address_in_use",
     "images",
     "node",
     "peers",
@@ -93,6 +95,9 @@ class StartRequest:
     """The image digest that the instance must run."""
     run_time: str = ""
     """The scheduled time of a cron run."""
+    leader_address: str = ""
+    """For a member of a gang, the address of rank 0."""
+    leader_port: int | None = None
 
     def to_document(self) -> Document:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""

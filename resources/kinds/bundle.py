@@ -199,6 +199,8 @@ class BundleStatus(Status):
     entry's jobs."""
     rollout: Rollout = Field(default_factory=Rollout)
     """The progress of the latest change."""
+    held: tuple[Text, ...] = ()
+    """The jobs that have not received the current spec yet, as BUNDLE/ROLE/JOB."""
     images: tuple[ImagePin, ...] = ()
     """The resolved image digest for each entry that refers to its image by tag, except cron jobs."""
     templates: dict[Text, Int] = Field(default_factory=dict)

@@ -7,9 +7,12 @@ from typing import Annotated, Literal, Self, get_args
 
 from pydantic import Field, model_validator
 
+from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Flag
+from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
 from rmctl.resources.kinds.job_files import JobFile
+from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
@@ -20,6 +23,9 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
+
+WAITING_REASONS = frozenset({"WaitingForJob", "WaitingForGang", "WaitingForReservation"})
+"""The Ready reasons of a pending job that is not competing for capacity yet."""
 
 
 class Forbid(Frozen):
@@ -84,6 +90,12 @@ class JobSpec(Work, Spec):
     """The entry's `runToCompletion`."""
     time_limit_seconds: TimeLimit | None = None
     """How long each attempt may run."""
+    gang_size: Annotated[Int, Field(ge=1)] | None = None
+    """The number of jobs in the job's gang. Unset unless the entry sets `gang`."""
+    after: After = Field(default_factory=dict)
+    """The entry's `after`."""
+    address_in_use: Bool = False
+    """Set for a job with `after` if another job in its bundle refers to its address."""
     tasks: Tasks | None = None
     """The job's tasks, if it is an array."""
     count: Annotated[Int, Field(ge=1, le=MAX_SLOTS)] | None = None
@@ -122,6 +134,11 @@ class JobSpec(Work, Spec):
         return self.job_name.removesuffix(f"-{self.member}") if self.member > 1 else self.job_name
 
     @property
+    def rank(self) -> int:
+        """The job's number within its gang, starting at 0."""
+        return self.member - 1
+
+    @property
     def is_cron(self) -> bool:
         """Whether the job runs on a cron schedule. False for a backup, which would otherwise duplicate every run."""
         return self.schedule is not None and self.role == "primary"
@@ -129,13 +146,19 @@ class JobSpec(Work, Spec):
     @property
     def runs_to_completion(self) -> bool:
         """Whether the job does finite work, so a running instance is allowed to finish."""
-        return self.run_to_completion or self.is_cron or self.time_limit_seconds is not None or self.tasks is not None
+        is_batch = self.time_limit_seconds is not None or self.tasks is not None or self.gang_size is not None
+        return self.run_to_completion or self.is_cron or is_batch
+
+    @property
+    def is_placed_early(self) -> bool:
+        """Whether the job is placed before its dependencies are met, because other jobs cannot start until it is."""
+        return (self.address_in_use and self.tasks is None) or bool(self.co_locate_with)
 
     @property
     def needs_batch_agent(self) -> bool:
         """Whether the job uses a feature that only agents with the `batch` driver implement."""
         has_blobs = any(file.blob for file in self.files.values())
-        return has_blobs or self.tasks is not None or self.time_limit_seconds is not None
+        return has_blobs or self.tasks is not None or self.time_limit_seconds is not None or self.gang_size is not None
 
     @property
     def max_run_seconds(self) -> float | None:
@@ -181,7 +204,11 @@ class LastExit(Frozen):
         )
 
 
-VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec", "TasksFailed", "TimeLimit"]
+VerdictReason = Literal[
+    "Dropped", "RestartCeiling", "InvalidSpec", "TasksFailed", "TimeLimit", "DependencyFailed", "GangFailed"
+]
+DERIVED_VERDICTS: tuple[VerdictReason, ...] = ("DependencyFailed", "GangFailed")
+"""The verdicts that follow from another job's failure, and clear when that job is retried."""
 
 
 class Verdict(Frozen):
@@ -190,7 +217,8 @@ class Verdict(Frozen):
     reason: VerdictReason
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
     an agent rejected its spec. `TasksFailed`: it is an array with failed tasks. `TimeLimit`: it ran longer than
-    `timeLimitSeconds`."""
+    `timeLimitSeconds`. `DependencyFailed`: a job in its `after` has failed. `GangFailed`: another member of its gang
+    has failed."""
     message: str
     """A human-readable description of the failure."""
 
@@ -426,6 +454,8 @@ DeferralReason = Literal[
     "Replacing",
     "Moving",
     "ReplacementFailed",
+    "WaitingForJob",
+    "DependencyFailed",
 ]
 
 
@@ -438,7 +468,7 @@ class Deferral(Frozen):
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoSecret`: the new instance would be
     unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress. `FilesRefused`,
-    `ReplacementFailed`: the change has failed."""
+    `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not met."""
     message: str
     """A human-readable explanation, with a suggested fix."""
 
@@ -534,6 +564,10 @@ class JobStatus(Status):
     """When the job started waiting for a node."""
     queue: QueueStatus | None = None
     """Set while the job is queued in a pool with `queue`."""
+    gang: GangProgress | None = None
+    """The job's progress within its gang's attempt."""
+    dependencies_met: bool = False
+    """Whether `spec.after` has been met for the current run. It is not checked again until the next run."""
     plans: int = 0
     """The number of failed scheduling attempts since `waitingSince`."""
     decision: str | None = None
@@ -635,9 +669,15 @@ class Job(Resource[JobSpec, JobStatus]):
     def is_queued(self) -> bool:
         """Whether the job belongs in its pool's backlog, because it has no node or needs more slots."""
         status = self.status
-        return (status.phase == "pending" and not status.node) or (
+        return (status.phase == "pending" and not status.node and not self.is_held_back) or (
             status.tasks is not None and status.tasks.needs_slots
         )
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the job is waiting for something other than capacity, such as another job."""
+        ready = conditions.find(self.status.conditions, "Ready")
+        return ready is not None and ready.reason in WAITING_REASONS
 
     @property
     def volume_node(self) -> str | None:

@@ -13,6 +13,7 @@ from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_files import Files, ReloadSignal
 from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
@@ -485,6 +486,12 @@ class JobEntry(GivenWork):
     run_to_completion: Bool = False
     """Whether the job does finite work. Drains, updates and restarts let a running instance finish, as they do for a
     cron job. Cannot be combined with `restartOn: always`."""
+    gang: Bool = False
+    """Place, start and restart the entry's `count` jobs as a whole, and tell each one its rank. Implies
+    `runToCompletion`."""
+    after: After = Field(default_factory=dict)
+    """The entries that the job waits for, as JOB in the same replica or as BUNDLE/JOB. Each maps to `ready`,
+    `completed`, or `ended` (completed or failed). Only the first start of each version waits."""
     start_date_time: Text | None = None
     """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
     schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None
@@ -504,6 +511,8 @@ class JobEntry(GivenWork):
         if len(member_name(self.job_name, self.job_count)) > MAX_LABEL:
             longest = MAX_LABEL - len(member_name("", self.count))
             raise InvalidField("jobName", f"must be at most {longest} characters with count: {self.count}")
+        if self.after and self.schedule is not None:
+            raise InvalidField("after", "cannot be combined with schedule")
         if self.job_name in self.co_locate_with:
             raise InvalidField("coLocateWith", f'"{self.job_name}" cannot be co-located with itself')
         if self.job_name in self.separate_from and "count" not in self.model_fields_set:

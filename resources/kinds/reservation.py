@@ -138,6 +138,8 @@ class ReservationStatus(Status):
     """The generation of the spec that `allocations` reflects."""
     waiting_since: Instant | None = None
     """When the reservation started waiting for capacity."""
+    priority: int = 0
+    """The priority with which it waits: its holder's, if the holder's jobs are waiting for it."""
     queue: QueueStatus | None = None
     """Set while the reservation is queued in a pool with `queue`."""
 
@@ -155,6 +157,16 @@ def ref_within(project: str, name: str) -> Ref:
 
 class Reservation(Resource[ReservationSpec, ReservationStatus]):
     """A reservation resource."""
+
+    @property
+    def holder_bundle(self) -> str:
+        """The name of the bundle that `spec.holder` refers to, or "" if there is no holder."""
+        return (self.spec.holder or "").partition("/")[0]
+
+    @property
+    def is_unbooked(self) -> bool:
+        """Whether the reservation is waiting for its first booking."""
+        return self.status.phase == "pending" and not self.status.booked_generation and not self.deleting
 
     @property
     def active_since(self) -> float | None:

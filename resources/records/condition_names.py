@@ -20,7 +20,7 @@ CONDITION_NAMES = frozenset(
     SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable
     Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
     CatalogDegraded LookupFailed NoMatchingTypes TasksFailed
-    Complete TimeLimit
+    Complete TimeLimit DependencyFailed WaitingForJob GangFailed WaitingForGang WaitingForReservation
     ProjectLimit Queued
     """.split()
 )

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from tests.simulation import batch_features
 from tests.simulation.blob_laws import BlobLaws
+from tests.simulation.dependency_laws import DependencyLaws
+from tests.simulation.gang_laws import GangLaws
 from tests.simulation.laws import Laws
 from tests.simulation.mix import Mix
 from tests.simulation.time_limit_laws import TimeLimitLaws
 
 LAWS: tuple[type[Laws], ...] = (
     TimeLimitLaws,
+    DependencyLaws,
+    GangLaws,
     BlobLaws,
 )  # fmt: skip
 

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 ROUNDING_SECONDS = 0.002
 DEFAULT_PERMIT_SECONDS = 600.0
-LASTING_DEFERRALS = frozenset({"LastReady", "NoFit", "FilesRefused", "ReplacementFailed"})
+LASTING_DEFERRALS = frozenset(
+    {"LastReady", "NoFit", "FilesRefused", "ReplacementFailed", "WaitingForJob", "DependencyFailed"}
+)
 
 
 def ready_instance(job: Job | None) -> str | None:
@@ -140,8 +142,19 @@ class DisruptionLaws:
             or (spec.schedule is not None and spec.schedule.overlap == "replace")
             or (spec.runs_to_completion and job.uid in self._forced_jobs)
             or status.reservation is not None
+            or self._follows_gang(job)
             or self._world.watcher.drains.evicts(status.node)
         )
+
+    def _follows_gang(self, job: Job) -> bool:
+        """Whether another member has left the job's attempt, or is gone."""
+        if job.status.gang is None:
+            return False
+        members = [
+            other for other in self._world.watcher.jobs.values() if same_group(job, other) and not other.deleting
+        ]
+        has_left = any(other.status.attempt > job.status.attempt for other in members if other.uid != job.uid)
+        return has_left or sum(other.status.gang is not None for other in members) < job.status.gang.size
 
     def _may_take_last(self, job: Job, permit: Permit, node: str | None) -> bool:
         move = job.status.move

@@ -33,14 +33,27 @@ ENQUEUE_TIMEOUT_SECONDS = 7.0
 DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
-STABLE_REASONS = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"})
+STABLE_REASONS = frozenset(
+    {"WaitingForReservation", "Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"}
+)
 """Ready reasons that a job may keep indefinitely."""
 RESTARTING_REASONS = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Additional reasons allowed for a job that keeps exiting."""
 MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost"})
 """A paused or halted rollout can leave a job on a version that cannot start. Volumes are lost with their instance."""
 STABLE_BUNDLE_REASONS = frozenset(
-    {"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut", "Scheduled"}
+    {
+        "AllRunning",
+        "Completed",
+        "Dormant",
+        "NoFit",
+        "Broken",
+        "JobDropped",
+        "RollingOut",
+        "Scheduled",
+        "WaitingForJob",
+        "WaitingForReservation",
+    }
 )
 AnyResource = Resource[Any, Any]
 

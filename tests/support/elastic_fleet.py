@@ -197,7 +197,7 @@ class ElasticFleet:
     def join(self, name: str, vcpu: int = 2) -> None:
         """Add a node to the fixed tier."""
         self.store.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
-        self._connect(Agent(self, name, f"join-{name}", Inventory(vcpu * 1000, vcpu, 4096, drivers=DRIVERS)))
+        self._connect(Agent(self, name, f"join-{name}", Inventory(vcpu * 1000, vcpu, 4096, name, drivers=DRIVERS)))
         self._settle()
 
     def exit(self, job: str, code: int) -> None:
@@ -241,7 +241,9 @@ class ElasticFleet:
         name = machine.tags[NODE_TAG]
         shape = self.get(f"node/{name}").spec.instance.shape
         devices = self.devices.get(shape.instance_type, ())
-        inventory = Inventory(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib, drivers=DRIVERS)
+        inventory = Inventory(
+            int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib, name, drivers=DRIVERS
+        )
         return Agent(self, name, join_token(machine.tags[EFFECT_TAG]), replace(inventory, devices=devices), machine)
 
     def _connect(self, agent: Agent) -> None:

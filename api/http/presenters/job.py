@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import history, machines, moves, permits
+from rmctl.api.http.presenters import batch, history, machines, moves, permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
@@ -95,6 +95,7 @@ class JobPresenter(Presenter[Job]):
         yield Fact("Requests", format_requirements(requirements.model_dump(by_alias=True)))
         essential = "essential" if requirements.essential else "not essential"
         yield Fact("On failure", f"{requirements.on_runtime_failure}, {essential}")
+        yield from batch.facts(job)
         yield from _schedule_facts(job)
         yield from _history_facts(job, self.now)
 
@@ -104,6 +105,7 @@ class JobPresenter(Presenter[Job]):
         if files := sorted(job.spec.files.items()):
             rows = (_file_row(path, file, job.project) for path, file in files)
             yield Section("files", "Files", (("PATH", "SIZE", "FROM"), *rows))
+        yield from batch.sections(tx, job)
         yield Section("uses", "Peer addresses", tuple(dict.fromkeys(_peer_rows(job))))
         yield Section("used-by", "Address used by", tuple((Link(user),) for user in _address_users(tx, job)))
         cron = job.status.schedule or Clock()
@@ -112,6 +114,8 @@ class JobPresenter(Presenter[Job]):
 
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         job, plan = self.resource, sources.explanation
+        if steps := batch.next_steps(tx, job):
+            return Findings([*batch.sections(tx, job), *_evidence(tx, job, None)], steps)
         migration = moves.find_migration(tx, job)
         sections = [*(self._plan_sections(plan) if plan else ()), *_evidence(tx, job, migration)]
         if plan is not None and plan.position and self.ready.reason == QUEUED:

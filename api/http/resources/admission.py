@@ -150,6 +150,8 @@ def _preview_document(preview: Preview) -> Document:
         document["drawn"] = list(preview.drawn)
     if preview.pulls:
         document["pulls"] = preview.pulls
+    if preview.waits_for:
+        document["waitsFor"] = preview.waits_for
     if preview.reloads:
         document["reloads"] = list(preview.reloads)
     if preview.would_fit:

@@ -40,6 +40,9 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
         raise conflict(job.ref, f"cannot be moved from {job.spec.node}: {job.belongs_to} runs one job per node")
     if job.spec.tasks is not None:
         raise conflict(job.ref, "cannot be moved: it is an array", hint="rmctl cordon NODE   # its tasks finish first")
+    if job.spec.gang_size is not None:
+        hint = "wait for it to finish, or evict it with `rmctl drain NODE --force`"
+        raise conflict(job.ref, "cannot be moved: it is a member of a gang, which is placed as a whole", hint=hint)
     errors = _target_errors(tx, job, spec.target_node_id)
     if errors:
         raise invalid(errors, ref)

@@ -37,6 +37,8 @@ class Addressing:
     """The keys of all references."""
     waiting: str = ""
     """Describes a job whose spec change is on hold, and the address that it is waiting for."""
+    held: frozenset[str] = frozenset()
+    """The names of all jobs whose spec change is on hold."""
 
 
 def with_addresses(
@@ -55,7 +57,7 @@ def with_addresses(
         job.spec.peers for job in jobs.values()
     ):
         return Addressing(documents)
-    resolved_documents, waiting = {}, ""
+    resolved_documents, waiting, on_hold = {}, "", set()
     for expected_job in expected:
         name, job = expected_job.key.wire, jobs.get(expected_job.key.wire)
         old = {} if job is None else job.spec.peers
@@ -65,6 +67,7 @@ def with_addresses(
         missing = next((key for key, resolved in endpoints.items() if not resolved), None)
         if missing is not None and job is not None and is_serving(job):
             waiting = waiting or f"{job_display_name(name)} is waiting for the address of {reference_of(missing).name}"
+            on_hold.add(name)
             document, endpoints = (
                 current_document(job),
                 _resolve_references(expected_job.key, current_references, old, neighbours),
@@ -72,7 +75,7 @@ def with_addresses(
         peers = {key: [_serialize(place) for place in resolved] for key, resolved in endpoints.items()}
         resolved_documents[name] = without(document, "peers") | ({"peers": peers} if peers else {})
     uses = sorted({reference.key for expected_job in expected for reference in expected_job.references})
-    return Addressing(resolved_documents, tuple(uses), waiting)
+    return Addressing(resolved_documents, tuple(uses), waiting, frozenset(on_hold))
 
 
 def _port_requirements(references: Iterable[JobReference]) -> dict[str, bool]:

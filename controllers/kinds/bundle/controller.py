@@ -21,12 +21,16 @@ from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.template_rollouts import templates_to_enqueue
 from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.store.specs.generations import record_images
+
+AWAITED_RECHECK_SECONDS = 300.0
+"""Nothing enqueues a bundle when it is removed from a waiting job's `after`, so it has to poll."""
 
 
 class BundleController:
@@ -67,10 +71,12 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     addressing = with_addresses(expected, documents, plan.held, jobs, view.peers, current_document)
     children = changes(bundle, expected, addressing.documents, jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
-    status = status.model_copy(update={"uses": addressing.uses, "images": images})
-    if not children:
+    held = tuple(sorted(map(job_display_name, plan.held | addressing.held)))
+    status = status.model_copy(update={"uses": addressing.uses, "images": images, "held": held})
+    if not children and not view.is_awaited:
         status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
-    requeue_after = None if plan.next_check is None else max(plan.next_check - now, 0.0)
+    next_check = earliest((plan.next_check, now + AWAITED_RECHECK_SECONDS if view.is_awaited else None))
+    requeue_after = None if next_check is None else max(next_check - now, 0.0)
     return Decision(
         status,
         finalizers=_with_finalizer(bundle.finalizers),

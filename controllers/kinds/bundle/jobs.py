@@ -44,11 +44,12 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
 
 
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
+    ignores_breakage = "schedule" in document or "ended" in document.get("after", {}).values()
     return {
         **without(document, *USER_OWNED_FIELDS, "restartedAt", "placingStopped", "historyGeneration"),
         "historyGeneration": bundle.generation,
         **({} if restarted is None else {"restartedAt": rfc3339(restarted)}),
-        **({"placingStopped": True} if broken and "schedule" not in document else {}),
+        **({"placingStopped": True} if broken and not ignores_breakage else {}),
     }
 
 

@@ -13,8 +13,10 @@ from rmctl.resources.names import job_display_name
 
 
 def counted_entries(bundle: Bundle) -> tuple[JobEntry, ...]:
-    """Return the entries that create more than one job, excluding cron jobs."""
-    return tuple(entry for entry in bundle.spec.jobs if entry.job_count > 1 and entry.schedule is None)
+    """Return the entries that create more than one job, excluding cron jobs and gangs."""
+    return tuple(
+        entry for entry in bundle.spec.jobs if entry.job_count > 1 and entry.schedule is None and not entry.gang
+    )
 
 
 def member_counts(bundle: Bundle, jobs: Sequence[Job]) -> dict[str, MemberCounts]:

@@ -13,7 +13,7 @@ from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
-from rmctl.resources.kinds.job import Job, JobSpec, Verdict
+from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 from rmctl.resources.records.progress import QUEUED
 
@@ -64,7 +64,7 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | N
     names = [job_display_name(job) for job in failed]
     if before is not None and before.job in names:
         failed = [job for job in failed if job_display_name(job) == before.job]
-    job = failed[0]
+    job = min(failed, key=lambda job: job.status.verdict is not None and job.status.verdict.reason in DERIVED_VERDICTS)
     verdict, text = job.status.verdict, job.status.terminal or ""
     assert verdict is not None
     since = before.since if before is not None and (before.job, before.reason) == (job_display_name(job), text) else now
@@ -114,6 +114,9 @@ def ready_condition(
         progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
         message = f"has halted: {plan.failed}" if plan.failed else progress
         return condition("Ready", False, "RollingOut", message)
+    waiting = next((job for job in services if _reason(job) in ("WaitingForJob", "WaitingForReservation")), None)
+    if waiting is not None and (ready := ready_of(waiting)) is not None:
+        return condition("Ready", False, ready.reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
     if job_counts.total != len(jobs) or not all(map(is_ready, services)):
         return condition("Ready", False, "Starting", summary)
     if job_counts.scheduled and job_counts.dormant == len(services):
@@ -160,6 +163,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     result is also None while the bundle is only waiting its turn in a queue.
     """
     relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.is_cron]
+    relevant = [job for job in relevant if not (job.spec.runs_to_completion and _reason(job) == "WaitingForJob")]
     replicas = {
         role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
         for role in ("primary", "backup")
@@ -348,6 +352,7 @@ def _domains_of(jobs: Sequence[Job], role: str, domains: Mapping[str, Domain]) -
 def _is_down(job: Job) -> bool:
     """Return True if the job should be running but is not. A job awaiting its first placement is not down."""
     is_waiting = job.status.phase == "pending" and (job.status.plans > 0 or job.status.ever_ran)
+    is_waiting = is_waiting and _reason(job) != "WaitingForJob"
     return job.spec.active and not job.deleting and (job.status.phase in DOWN_PHASES or is_waiting)
 
 

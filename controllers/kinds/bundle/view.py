@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from rmctl.controllers.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.expansion import run_fingerprint, template_names
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
@@ -48,6 +49,8 @@ class BundleView:
     used_templates: Sequence[Template] = ()
     """The resources that `templates` was read from."""
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
+    is_awaited: bool = False
+    """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -58,7 +61,16 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
     neighbours = _read_peers(bundle, jobs, templates, reader)
-    return BundleView(jobs, templates, domains, neighbours, used, observe_change(bundle, used, reader))
+    return BundleView(
+        jobs, templates, domains, neighbours, used, observe_change(bundle, used, reader), _is_awaited(bundle, reader)
+    )
+
+
+def _is_awaited(bundle: Bundle, reader: FleetReader) -> bool:
+    dependents = (
+        () if bundle.spec.delete_after_seconds is None else list_dependents(reader, bundle.project, bundle.name)
+    )
+    return any(job.spec.bundle != bundle.name and awaits_dependencies(job) for job in dependents)
 
 
 def _read_peers(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.dependencies import awaits_dependencies, entries_of
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.fleet.job_summary import summary_changed
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
@@ -61,7 +62,19 @@ def _bundles_using_address(tx: Tx, job: Job) -> list[Ref]:
     return sorted({bundle_of(user) for user in users if user.project == job.project})
 
 
+def _awaited_bundles(_tx: Tx, job: Job) -> list[Ref]:
+    """Return the other bundles in the job's `after`, whose `deleteAfterSeconds` it postpones while it is waiting."""
+    return [
+        Ref("bundle", name, job.project) for name in sorted({key.bundle for key in entries_of(job)} - {job.spec.bundle})
+    ]
+
+
+def _wait_changed(before: Job, after: Job) -> bool:
+    return awaits_dependencies(before) != awaits_dependencies(after) or before.spec.after != after.spec.after
+
+
 BUNDLE_WATCHES = (
+    Watches(Job, _awaited_bundles, when=_wait_changed),
     Owns(Job, when=affects_bundle),
     Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed),
     Watches(Template, referring("bundle"), on=("spec", "removal")),

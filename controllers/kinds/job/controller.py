@@ -8,10 +8,14 @@ from rmctl.controllers.fleet.changes import AwaitOffer, Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
+    after,
     colocation,
     cron,
     delisting,
     exits,
+    gang,
+    gang_placement,
+    holders,
     launches,
     leaving,
     moves,
@@ -62,7 +66,11 @@ class JobController:
     """
 
     kind = "job"
-    watches = (Watches(Migration, _migrated_job, on=("spec",)),)
+    watches = (
+        Watches(Migration, _migrated_job, on=("spec",)),
+        *after.WATCHES,
+        holders.WATCH,
+    )
     hooks = Hooks(removal=_drop_rows)
 
     def observe(self, resource: Job, reader: FleetReader) -> JobView | ArrayView:
@@ -102,17 +110,23 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         state = builder.states[claim.instance]
         if not isinstance(state, ENDED):
             return running.reconcile_running(_release_abandoned_claims(builder), claim, state)
-        recovered = cron.after_end(exits.after_end(builder, claim, state))
+        recovered = gang.after_end(cron.after_end(exits.after_end(builder, claim, state)))
         if isinstance(state, NodeLost) and placement.may_return(builder, claim):
             return placement.move_or_wait(builder, _with_ended_claims(recovered), claim)
         builder = recovered
     builder = _with_ended_claims(builder)
     live = stopping.live_claims(builder)
-    return stopping.wait_for_stop(builder, live) if live else placement.reconcile_unplaced(builder)
+    if live:
+        return stopping.wait_for_stop(builder, live)
+    return placement.reconcile_unplaced(
+        builder, None if builder.job.spec.gang_size is None else gang_placement.schedule
+    )
 
 
 CHOOSE_INSTANCE: tuple[Step, ...] = (
     updates.advance,
+    gang.follow,
+    after.follow,
     cron.follow_schedule,
     addresses.restart_on_address_change,
     reloading.advance,
@@ -135,11 +149,14 @@ CONVERGE: tuple[Step, ...] = (
     delisting.hold_stops,
     stop_unwanted,
     run_wanted,
+    gang.start_together,
+    gang.cancel_obsolete_starts,
     cron.report,
     moves.report,
     updates.report,
     delisting.report,
     permits.settle,
+    gang.notify_members,
 )
 """Steps that start the desired instance, stop all others, and then fill in the status."""
 

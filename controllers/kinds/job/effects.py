@@ -18,6 +18,7 @@ from rmctl.resources.values import changed
 
 PROVIDER = "agents"
 STOP = "StopJob"
+BEGIN = "StartPreparedJob"
 PULL = "PullImage"
 HANDOVER = {"pause": "PauseOutput", "apply": "ApplyPosition", "resume": "ResumeOutput"}
 
@@ -32,10 +33,11 @@ def start(
     key: str = "",
     takes_over: bool = False,
     status: JobStatus | None = None,
+    leader: Place | None = None,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
-    `status` defaults to the job's stored status.
+    `status` defaults to the job's stored status. `leader` is rank 0 of the job's gang.
     """
     status = status or job.status
     run = None if status.schedule is None else status.schedule.run
@@ -53,6 +55,8 @@ def start(
         pulled=status.next_node == node,
         image_digest=job.spec.image_digest or status.image_digest or "",
         run_time="" if run is None else rfc3339(run.time),
+        leader_address="" if leader is None else leader.address,
+        leader_port=None if leader is None else leader.port,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
     if values := reference_values(job.spec.peers) | ({} if run is None else {RUN_TIME: request.run_time}):
@@ -66,7 +70,7 @@ def prepare(start: Effect, instance: instances.InstanceId) -> Effect:
 
 
 def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:
-    return Effect("StartPreparedJob", instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
+    return Effect(BEGIN, instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
 
 
 def stop(job: Job, instance: instances.InstanceId, node: str, *, previous_stops: int = 0, kill: bool = False) -> Effect:

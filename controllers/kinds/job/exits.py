@@ -44,12 +44,14 @@ def evict(builder: DecisionBuilder, node: str) -> DecisionBuilder:
 
 
 def find_breaking_job(builder: DecisionBuilder) -> Job | None:
-    """Return an essential sibling that has failed permanently or is about to. Always returns None for a cron job.
+    """Return an essential sibling that has failed permanently or is about to.
+
+    Cron jobs, and jobs that wait for another job to end, run even in a broken bundle.
 
     The bundle sets `placingStopped` only after the sibling has failed, so relying on that field would make the result
     depend on the order of reconciles.
     """
-    if builder.job.spec.schedule is not None:
+    if builder.job.spec.schedule is not None or "ended" in builder.job.spec.after.values():
         return None
     siblings = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.essential_peers)
     return builder.view.failed_essential or next(

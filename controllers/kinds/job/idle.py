@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import cron, messages
+from rmctl.controllers.kinds.job import after, cron, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.messages import dormant, fix_and_restart
 from rmctl.resources.conditions import COMPLETED, condition
@@ -23,6 +23,8 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
         return _dormant(idle)
     if spec.placing_stopped:
         return _bundle_broken(idle)
+    if after.is_waiting(builder) and not spec.is_placed_early:
+        return after.wait(idle)
     between_runs = None if spec.schedule is None else cron.decide_between_runs(idle)
     if between_runs is not None:
         return between_runs

@@ -39,10 +39,15 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     If the job returns to an instance that was launched for it earlier, that launch no longer counts towards the limit.
     """
     assert assignment.placed is not None
-    node, previous = assignment.placed.node, builder.status.launches
     if assignment.machine is not None:
         builder = builder.adding(changes=(AddNode(assignment.machine),))
-    elif all(launch.node != node for launch in previous):
+    return record_node(builder, assignment.placed.node, is_new=assignment.machine is not None)
+
+
+def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> DecisionBuilder:
+    """Record that the job was assigned to this node, if it is a cloud instance that was launched for the job."""
+    previous = builder.status.launches
+    if not is_new and all(launch.node != node for launch in previous):
         return builder
     used = [launch for launch in previous if launch.used_up_at is not None and launch.node != node]
     return _with_launches(builder, [*used, Launch(node=node)])

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from rmctl.controllers import current_catalogs
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.turn import TooLarge
-from rmctl.controllers.kinds.job import colocation, instances, launches, messages, queueing, running
+from rmctl.controllers.kinds.job import colocation, holders, instances, launches, messages, queueing, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.idle import decide_if_idle
@@ -75,6 +75,8 @@ PLACEMENT_FAILURES = {
 }
 """The PlacementFailed event message for each code. Details are omitted so that repeats can be deduplicated."""
 
+Scheduler = Callable[[DecisionBuilder, Pool], DecisionBuilder]
+
 
 class _Failure(NamedTuple):
     """Why a job is unschedulable. `code` is for the event, and `reason` for the condition."""
@@ -90,8 +92,11 @@ class _Failure(NamedTuple):
     """The pool has no nodes and cannot launch any."""
 
 
-def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
-    """Reconcile a job without an instance: leave it idle, wait for an older instance or another job, or schedule it."""
+def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = None) -> DecisionBuilder:
+    """Reconcile a job without an instance: leave it idle, wait for an older instance or another job, or schedule it.
+
+    `schedule` replaces the last step, for a job that is not placed on its own.
+    """
     builder = with_last_exit(builder)
     idle = decide_if_idle(builder)
     if idle is not None:
@@ -113,20 +118,37 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_for_primary(builder)
     if builder.status.data_node is not None and builder.status.data_node not in builder.view.nodes:
         return _wait_for_data(builder)
+    if (waiting := holders.wait_for_reservation(builder)) is not None:
+        return waiting
+    if schedule is not None:
+        return schedule(_without_lost_data(builder), pool)
+    if builder.job.is_held_back and not builder.ended_claims:
+        return join_backlog(builder)
     placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
         return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(enqueue=primaries))
     return placed
 
 
+def join_backlog(builder: DecisionBuilder) -> DecisionBuilder:
+    """Enter the backlog after waiting for something else, so that the next reconcile cannot overtake the jobs in it."""
+    ready = condition("Ready", False, "Starting", "is waiting for a node")
+    return _pending(builder).report(ready, next_reconcile=builder.now)
+
+
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
     """Return True if the instance on a lost node may still be running, and could be kept if the node comes back.
 
     This is False with `onDisconnect: stop`, because the instance has stopped by now. It is also False if an operator
-    has abandoned the node, or if its machine is being terminated.
+    has abandoned the node, if its machine is being terminated, or if the rest of its gang has to stop anyway.
     """
-    node = builder.view.node(claim.node)
-    return builder.job.spec.on_disconnect == "replace" and not node.given_up and node.terminating_since is None
+    node, spec = builder.view.node(claim.node), builder.job.spec
+    return (
+        spec.on_disconnect == "replace"
+        and spec.gang_size is None
+        and not node.given_up
+        and node.terminating_since is None
+    )
 
 
 def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
@@ -219,8 +241,7 @@ def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
 def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     """Schedule the job, treating the capacity that this decision releases as free."""
     if builder.facts.conflicts:
-        problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
-        return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_reconcile=builder.now)
+        return report_conflicts(builder)
     builder = launches.charge(_without_lost_data(builder))
     view, status = builder.view, builder.status
     unlimited = view.provisioner(pool)
@@ -234,8 +255,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         with queueing.holding(builder, fleet):
             assignment = _assign(builder, provisioner, request, fleet)
         verdict = queueing.check(builder, [request], fleet, policy, assignment.placed)
-        if isinstance(verdict, QueueStatus):
-            return queued(builder, verdict)
+        if verdict is not None:
+            return report_verdict(builder, verdict)
         payload = summary(assignment.plan, policy.ranking).to_dict()
         payload["drawn"] = list(random_candidates(assignment.plan, policy.ranking))
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
@@ -243,10 +264,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
         if builder.view.turn is not None and (held := queueing.held_claims(builder)):
             payload["replay"]["ahead"] = [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held]
-        if isinstance(verdict, TooLarge):
-            payload = {"outcome": "unschedulable", "sentence": verdict.message}
-            failure = _Failure(OVER_LIMIT, "ProjectLimit", verdict.message)
-        elif not isinstance(result := assignment.plan.answer, Unschedulable):
+        if not isinstance(result := assignment.plan.answer, Unschedulable):
             failure = None
         elif _is_over_limit(builder, request, fleet, unlimited.policy):
             failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
@@ -271,6 +289,24 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, request: Request
         request = pinned if plan(pinned, fleet, provisioner.policy).placed else request
     identity = launches.identity(builder, builder.status.attempt)
     return provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
+
+
+def report_conflicts(builder: DecisionBuilder) -> DecisionBuilder:
+    """Report that other jobs kept taking the capacity during this reconcile, and retry immediately."""
+    problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
+    return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_reconcile=builder.now)
+
+
+def report_verdict(builder: DecisionBuilder, verdict: QueueStatus | TooLarge) -> DecisionBuilder:
+    """Report that the pool's `queue` holds the job back."""
+    if isinstance(verdict, QueueStatus):
+        return queued(builder, verdict)
+    payload = {"outcome": "unschedulable", "sentence": verdict.message}
+    return _not_placed(builder, payload, _Failure(OVER_LIMIT, "ProjectLimit", verdict.message))
+
+
+def report_no_fit(builder: DecisionBuilder, payload: Mapping[str, object], problem: str) -> DecisionBuilder:
+    return _not_placed(builder, payload, _Failure(NO_CAPACITY, "NoFit", problem))
 
 
 def queued(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:

@@ -296,6 +296,7 @@ def with_new_run(job: Job, status: JobStatus) -> JobStatus:
     return updated(
         without_failures(job, status),
         run_fingerprint=run_fingerprint(job.spec),
+        dependencies_met=False,
         next_start_at=None,
         image_digest=None,
         **NO_EXCLUSION,
@@ -304,19 +305,23 @@ def with_new_run(job: Job, status: JobStatus) -> JobStatus:
 
 def without_failures(job: Job, status: JobStatus) -> JobStatus:
     return updated(
-        status,
+        without_verdict(status),
         history_generation=job.spec.history_generation,
         restarts=status.restarts.model_copy(update={"at": (), "last_hour": 0}),
         consecutive_failures=0,
         refusals=(),
         launches=(),
         machines_at=(),
-        verdict=None,
-        terminal=None,
         owes_restart=False,
         failed_replacement=None,
-        phase="pending" if status.verdict else status.phase,
     )
+
+
+def without_verdict(status: JobStatus) -> JobStatus:
+    """Let a failed job try again, once its dependencies are met again."""
+    if status.verdict is None:
+        return status
+    return updated(status, verdict=None, terminal=None, phase="pending", dependencies_met=False)
 
 
 def without_instance(status: JobStatus) -> JobStatus:

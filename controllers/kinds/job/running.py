@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, colocation, cron, effects, instances, launches
+from rmctl.controllers.kinds.job import addresses, after, colocation, cron, effects, gang, instances, launches
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
@@ -100,10 +100,18 @@ def issue_start(
     builder = builder.with_status(phase="starting")
     if are_planned(devices):
         return launches.wait_for_devices(builder, node, cite=cite)
+    if after.is_waiting(builder):
+        return after.wait(builder, node, cite=cite)
     if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
+    if gang.is_member(builder) and (missing := gang.describe_missing_addresses(builder)):
+        return builder.report(_starting(f"is assigned to {node} and {missing}"), placed_on=node, cite=cite)
     instance = instances.parse_id(builder.wanted)
-    effect = effects.start(builder.job, instance, node, tuple(devices), builder.status.gpu_index, status=planned)
+    leader = gang.leader_of(builder) if gang.is_member(builder) else None
+    effect = effects.start(
+        builder.job, instance, node, tuple(devices), builder.status.gpu_index, status=planned, leader=leader
+    )
+    effect = effect if leader is None else effects.prepare(effect, instance)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None
     return builder.adding(effects=(effect,)).report(
         silent or _starting(f"is starting on {node}"), placed_on=node, cite=cite

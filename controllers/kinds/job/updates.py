@@ -10,7 +10,7 @@ import math
 
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import cron, exits, messages, move_start, moves, permits, queueing
+from rmctl.controllers.kinds.job import after, cron, exits, messages, move_start, moves, permits, queueing
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
@@ -22,6 +22,7 @@ from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
+from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
@@ -30,7 +31,7 @@ from rmctl.resources.values import changed
 
 PULL_REFUSED = "PULL_REFUSED"
 """The error code of a pull that keeps failing until an operator intervenes."""
-STALLED_REASONS: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed")
+STALLED_REASONS: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed", "DependencyFailed")
 """Deferral reasons that need operator action."""
 RETRY_SECONDS = 30.0
 SECRET_RETRY_SECONDS = 5.0
@@ -49,6 +50,8 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
         return permits.wait(builder, request.cause, verdict)
+    if (deferred := after.defer_update(builder, request.cause)) is not None:
+        return deferred
     if _has_instance_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
             waiting = builder.deferring(request.cause, "NoSecret", problem)
@@ -243,12 +246,13 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
     job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
         builder = cron.after_end(exits.after_end(builder, claim, state))  # so the finished run is not repeated
-    status = builder.status
+    status, size = builder.status, job.spec.gang_size
     keeps_data = job.spec.container is not None and job.spec.container.has_named_volumes
     new_run = updated(
         with_new_run(job, status),
         run_generation=job.generation,
-        attempt=1,
+        attempt=1 if size is None else status.next_attempt,  # a gang's members tell its attempts apart by number
+        gang=None if size is None else GangProgress(size=size, queued_at=builder.now),
         issued=0,
         phase="pending",
         next_node=node,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from rmctl.controllers.dependencies import Dependency, read_dependencies
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
@@ -24,6 +25,7 @@ from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
@@ -143,6 +145,10 @@ class JobView:
     """The job is pending, and a job ahead of it in the backlog may fit."""
     turn: Turn | None = None
     """The job's standing in its pool's queue. None if the pool has no `queue`, and for a node service."""
+    unbooked: Sequence[Reservation] = ()
+    """The reservations in the job's pool and project that are waiting for their first booking."""
+    dependencies: Sequence[Dependency] = ()
+    """The state of each entry in the job's `after`."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -198,6 +204,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         scheduling=reader.scheduling(),
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
+        unbooked=reader.unbooked_reservations(job.spec.pool, job.project),
+        dependencies=read_dependencies(job, reader) if job.spec.after else (),
         failed_essential=next((other for other in essentials if other.status.verdict), None),
         essential_peers=tuple(
             (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
@@ -390,7 +398,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     is_pending = (
         status.phase == "pending"
         and job.spec.active
-        and not (job.spec.placing_stopped or job.deleting or status.verdict)
+        and not (job.spec.placing_stopped or job.deleting or status.verdict or job.is_held_back)
     )
     planned = status.plans or conditions.find(status.conditions, "Unschedulable") is not None
     ready = conditions.find(status.conditions, "Ready")

@@ -75,6 +75,7 @@ class ReservationView:
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
     """The jobs that may use the reservation, and any jobs that are already running in it."""
+    holder_priority: int = 0
     turn: Turn | None = None
     """The reservation's standing in its pool's queue. None if the pool has no `queue`."""
     outranked: bool = False
@@ -115,6 +116,7 @@ class ReservationController:
             occupied=preemption.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
             preemption_requests=preemption.preempting(reader, resource) if allocations else (),
             jobs=requests.jobs_of(reader, resource, allocations),
+            holder_priority=requests.holder_priority(reader, resource),
         )
 
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
@@ -398,6 +400,7 @@ def _wait(
         starts_at=start if names else None,
         booked_generation=resource.status.booked_generation,
         waiting_since=now if newly_waiting else since,
+        priority=view.holder_priority,
     )
     payload = {"outcome": "unschedulable", "sentence": message}
     event = Event("PlacementFailed", f"is unschedulable: {message}", "Warning", payload)

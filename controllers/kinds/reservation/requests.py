@@ -11,6 +11,7 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, ReservationSpec, ReservedAmounts
@@ -129,6 +130,13 @@ def current_placements(
     busy = {claim.node for claim in inside}
     placements.sort(key=lambda placement: (-placement.kept, placement.node not in busy))
     return tuple(placements[:size]) if size <= len(placements) else ()
+
+
+def holder_priority(reader: FleetReader, resource: Reservation) -> int:
+    """Return the priority of the bundle that is waiting for the reservation's first booking, or 0."""
+    name = resource.holder_bundle if resource.is_unbooked else ""
+    bundle = reader.by_name(Bundle, name, resource.project) if name else None
+    return 0 if bundle is None else bundle.spec.priority
 
 
 def lost_nodes(reader: FleetReader, allocations: Sequence[Allocation]) -> frozenset[str]:

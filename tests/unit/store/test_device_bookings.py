@@ -19,9 +19,8 @@ def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **m
     start, end = window
     values = {"capacity_milli": 0, "starts_at": start, "ends_at": end, **more}
     bookings = tuple(Booking(device, units) for device in devices)
-    return Allocation(
-        id_, f"uid-{id_}", Ref("job", f"b.primary.{id_}", "default"), id_, "p", "n", devices=bookings, **values
-    )
+    owner = Ref("job", f"b.primary.{id_}", "default") if end is None else Ref("reservation", id_, "default")
+    return Allocation(id_, f"uid-{id_}", owner, id_, "p", "n", devices=bookings, **values)
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
 from rmctl.controllers.fleet.view import claim_of, node_of
-from rmctl.controllers.kinds.job import launches, placement
+from rmctl.controllers.kinds.job import after, launches, placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
@@ -59,7 +59,7 @@ def _backoff_end(array: ArrayState) -> float | None:
 
 def _place_first(array: ArrayState) -> None:
     """Schedule the first slot of the current spec like a plain job, which also explains why it has to wait."""
-    before = array.builder
+    before = after.follow(array.builder)
     attempt = before.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
     result = placement.reconcile_unplaced(attempt)
     array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved

@@ -1,0 +1,74 @@
+"""The facts, sections and next steps for a job's time limit, dependencies and gang."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.controllers.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import display_ref, job_display_name
+from rmctl.store.db.transaction import Tx
+
+
+def facts(job: Job) -> Iterator[Fact]:
+    if (limit := job.spec.time_limit_seconds) is not None:
+        yield Fact("Time limit", format_duration(limit))
+    if job.spec.gang_size is not None:
+        yield Fact("Gang", f"rank {job.spec.rank} of {job.spec.gang_size}")
+
+
+def sections(tx: Tx, job: Job) -> Iterator[Section]:
+    if job.spec.after:
+        rows = (_dependency_row(job, other) for other in read_dependencies(job, Reader(tx, 0.0)))
+        yield Section("after", "Dependencies", (("JOB", "UNTIL", "STATE"), *rows))
+    if members := _gang_members(tx, job):
+        yield Section("gang", "Gang", (("RANK", "JOB", "PHASE", "NODE", "ATTEMPT"), *map(_member_row, members)))
+
+
+def _gang_members(tx: Tx, job: Job) -> list[Job]:
+    jobs = Reader(tx, 0.0).owned(Job, job.owner) if job.owner and job.spec.gang_size is not None else ()
+    return sorted((other for other in jobs if other.spec.entry == job.spec.entry), key=lambda other: other.spec.rank)
+
+
+def _member_row(job: Job) -> tuple[str, ...]:
+    status = job.status
+    return str(job.spec.rank), Link(job.ref, job.spec.job_name), status.phase, status.node or "-", str(status.attempt)
+
+
+def _dependency_row(job: Job, dependency: Dependency) -> tuple[str, ...]:
+    if job.status.dependencies_met and not awaits_dependencies(job):
+        return dependency.name, dependency.goal, "met"
+    name = dependency.name if dependency.state == "missing" else Link(dependency.subject, dependency.name)
+    return name, dependency.goal, dependency.obstacle or dependency.state
+
+
+def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
+    """Suggest commands for a job that another resource is holding up. If there are none, the defaults apply."""
+    verdict = job.status.verdict
+    reason = None if verdict is None else verdict.reason
+    if reason == "TimeLimit":
+        edit = f"rmctl edit {job.belongs_to}   # to raise timeLimitSeconds"
+        return (f"rmctl logs {job_display_name(job.name)} --previous", edit)
+    if reservation := job.blocker_for("WaitingForReservation"):
+        return (f"rmctl why {reservation}",)
+    if reason == "GangFailed" or (job.is_held_back and job.status.gang is not None and not awaits_dependencies(job)):
+        others = [other for other in _gang_members(tx, job) if other.uid != job.uid]
+        culprit = min(others, key=_is_follower, default=None)
+        return () if culprit is None else (f"rmctl why {display_ref('job', culprit.name)}",)
+    if reason != "DependencyFailed" and not (job.spec.active and awaits_dependencies(job)):
+        return ()
+    blocking = find_blocking(read_dependencies(job, Reader(tx, 0.0)))
+    if blocking is None:
+        return ()
+    if blocking.state == "missing":
+        return (f"rmctl edit {job.belongs_to}   # or create {blocking.name}",)
+    return (f"rmctl why {display_ref(blocking.subject.kind, blocking.subject.name)}",)
+
+
+def _is_follower(job: Job) -> bool:
+    """Return True if the member is only waiting for, or has only failed because of, another member."""
+    verdict = job.status.verdict
+    return job.is_held_back if verdict is None else verdict.reason == "GangFailed"

@@ -1,0 +1,134 @@
+"""Evaluates a job's `after` dependencies, and finds the jobs that depend on a bundle."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple
+
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey, Goal
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.labels import HAS_DEPENDENCIES, after_label
+from rmctl.resources.names import ROLES, JobKey, Ref
+
+State = Literal["met", "waiting", "missing", "failed"]
+Progress = Literal["outdated", "unready", "stopped", "broken", "ready", "completed", "dropped"]
+SATISFIED_BY: dict[Goal, tuple[Progress, ...]] = {
+    "ready": ("ready", "completed"),
+    "completed": ("completed",),
+    "ended": ("completed", "dropped"),
+}
+OBSTACLES: dict[Progress, str] = {
+    "outdated": "has not been updated yet",
+    "stopped": "is stopped",
+    "broken": "is in a broken bundle",
+    "dropped": "has failed",
+}
+
+
+class Dependency(NamedTuple):
+    """The state of one entry in a job's `after`."""
+
+    name: str
+    goal: Goal
+    state: State
+    subject: Ref
+    """The job that has failed or has not reached the goal. Otherwise its bundle."""
+    obstacle: str = ""
+    """Why waiting alone may not be enough."""
+
+    def describe(self) -> str:
+        """Complete the phrase "is waiting for …"."""
+        return f"{self.name} to {GOAL_VERBS[self.goal]}" + (f": {self.obstacle}" if self.obstacle else "")
+
+
+def read_dependencies(job: Job, reader: Reader) -> tuple[Dependency, ...]:
+    return tuple(_read(job, name, goal, reader) for name, goal in sorted(job.spec.after.items()))
+
+
+def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
+    key = EntryKey.parse(name, job.spec.bundle)
+    bundle = reader.by_name(Bundle, key.bundle, job.project)
+    if bundle is None or bundle.deleting:
+        ref = Ref("bundle", key.bundle, job.project)
+        return Dependency(name, goal, "missing", ref, f'bundle "{key.bundle}" does not exist')
+    entry = next((entry for entry in bundle.spec.jobs if entry.job_name == key.entry), None)
+    if entry is None:
+        return Dependency(name, goal, "missing", bundle.ref, f'{bundle.ref} has no job "{key.entry}"')
+    if entry.schedule is not None:
+        return Dependency(name, goal, "missing", bundle.ref, "it is a cron job; remove it from `after`")
+    if not _has_written_jobs(bundle, reader):
+        return Dependency(name, goal, "waiting", bundle.ref)
+    roles = (job.spec.role,) if key.bundle == job.spec.bundle else ROLES[: bundle.spec.replica_count]
+    keys = [JobKey(key.bundle, role, member) for role in roles for member in entry.members]
+    unmet = list(_unmet(keys, goal, bundle, reader))
+    if not unmet:
+        return Dependency(name, goal, "met", bundle.ref)
+    other, progress = next((pair for pair in unmet if pair[1] == "dropped"), unmet[0])
+    obstacle = f"{other.display_name} {OBSTACLES[progress]}" if progress in OBSTACLES else ""
+    state: State = "failed" if progress == "dropped" else "waiting"
+    return Dependency(name, goal, state, Ref("job", other.wire, job.project), obstacle)
+
+
+def find_blocking(dependencies: Sequence[Dependency]) -> Dependency | None:
+    """Return a dependency that has failed or, failing that, the first one that is not met."""
+    unmet = [other for other in dependencies if other.state != "met"]
+    return min(unmet, key=lambda other: other.state != "failed", default=None)
+
+
+def _has_written_jobs(bundle: Bundle, reader: Reader) -> bool:
+    """Return True if the bundle has been reconciled since it or one of its templates last changed."""
+    templates = (
+        (reader.by_name(Template, name, bundle.project), seen) for name, seen in bundle.status.templates.items()
+    )
+    is_observed = bundle.status.observed_generation == bundle.generation
+    return is_observed and all(template is None or template.generation == seen for template, seen in templates)
+
+
+def _unmet(keys: Sequence[JobKey], goal: Goal, bundle: Bundle, reader: Reader) -> Iterator[tuple[JobKey, Progress]]:
+    for key in keys:
+        other = reader.by_name(Job, key.wire, bundle.project)
+        is_held = key.display_name in bundle.status.held
+        progress = "outdated" if is_held else "unready" if other is None else progress_of(other)
+        if progress not in SATISFIED_BY[goal]:
+            yield key, progress
+
+
+def progress_of(job: Job) -> Progress:
+    """Return how far the job has got with its current spec, as seen by the jobs that depend on it."""
+    spec, status = job.spec, job.status
+    if job.deleting or status.observed_generation != job.generation:
+        return "unready"
+    if status.run_fingerprint != run_fingerprint(spec):
+        return "outdated"
+    if status.phase in ("completed", "dropped"):
+        return "completed" if status.phase == "completed" else "dropped"
+    if is_serving(job) and not status.kept:
+        return "ready"
+    return (
+        "stopped" if status.phase == "dormant" else "broken" if spec.placing_stopped and not status.node else "unready"
+    )
+
+
+def awaits_dependencies(job: Job) -> bool:
+    """Return True if the job has `after`, and has yet to see it satisfied for its current spec."""
+    if not job.spec.after or job.deleting:
+        return False
+    is_new = job.status.run_fingerprint != run_fingerprint(job.spec)
+    return is_new or not (job.status.dependencies_met or job.status.verdict)
+
+
+def list_dependents(reader: Reader, project: str, bundle: str) -> Sequence[Job]:
+    """Return the jobs whose `after` may name an entry of this bundle, including the bundle's own jobs."""
+    if not reader.by_label(Job, HAS_DEPENDENCIES, "true"):  # cached, and usually empty
+        return ()
+    return reader.by_label(Job, after_label(bundle), "true", project)
+
+
+def entries_of(job: Job) -> set[EntryKey]:
+    """Return the entries that the job depends on."""
+    return {EntryKey.parse(name, job.spec.bundle) for name in job.spec.after}

@@ -1,0 +1,109 @@
+"""Holds back the first start of each version of a job until its `after` dependencies are met."""
+
+from __future__ import annotations
+
+from rmctl.controllers.dependencies import (
+    Dependency,
+    awaits_dependencies,
+    entries_of,
+    find_blocking,
+    list_dependents,
+    progress_of,
+)
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import NotStarted, Running
+from rmctl.controllers.kinds.job.recovery import mark_failed, without_verdict
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict
+from rmctl.resources.kinds.job_dependencies import EntryKey
+from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
+from rmctl.store.db.transaction import Tx
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Record that the dependencies are met, or fail the job if one of them has failed.
+
+    Once they are met, they are not checked again for this version. A failed job recovers if the dependency is retried.
+    """
+    if not is_waiting(builder) or builder.outdated or not builder.job.spec.active:
+        return builder
+    if builder.status.phase == "completed" or not isinstance(builder.wanted_state, NotStarted | None):
+        return builder.with_status(dependencies_met=True)  # `after` was added to a job that had already started
+    dependencies, verdict = builder.view.dependencies, builder.status.verdict
+    if verdict is not None:
+        if verdict.reason != "DependencyFailed" or any(other.state in ("failed", "missing") for other in dependencies):
+            return builder
+        builder = changed(builder, status=without_verdict(builder.status))
+    blocking = find_blocking(builder.view.dependencies)
+    if blocking is None:
+        return builder.with_status(dependencies_met=True)
+    if blocking.state != "failed":
+        return builder
+    if builder.wanted_claim is not None:
+        builder = builder.with_status(attempt=builder.status.next_attempt)
+    failed = mark_failed(builder.job, builder.status, Verdict(reason="DependencyFailed", message=_failure(blocking)))
+    return changed(builder, status=failed.status).adding(events=failed.events)
+
+
+def defer_update(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder | None:
+    """Keep the old instance running until the new version's dependencies are met. Returns None once they are."""
+    if not builder.job.spec.active or builder.active_move is not None or not isinstance(builder.wanted_state, Running):
+        return None
+    blocking = find_blocking(builder.view.dependencies)
+    if blocking is None:
+        return None
+    if blocking.state == "failed":
+        return builder.deferring(cause, "DependencyFailed", _failure(blocking))
+    return builder.deferring(cause, "WaitingForJob", f"waiting for {blocking.describe()}")
+
+
+def is_waiting(builder: DecisionBuilder) -> bool:
+    return bool(builder.job.spec.after) and not builder.status.dependencies_met
+
+
+def wait(builder: DecisionBuilder, node: str | None = None, *, cite: Event | None = None) -> DecisionBuilder:
+    """Report that the job is waiting. `node` is set for a job that has been placed in advance."""
+    blocking = find_blocking(builder.view.dependencies)
+    message = f"is waiting for {'its dependencies' if blocking is None else blocking.describe()}"
+    if node is None:
+        return builder.with_status(phase="pending").report(condition("Ready", False, "WaitingForJob", message))
+    ready = condition("Ready", False, "WaitingForJob", f"is assigned to {node} and {message}")
+    return builder.with_status(address=builder.view.node(node).address or None).report(ready, placed_on=node, cite=cite)
+
+
+def _failure(dependency: Dependency) -> str:
+    return f"its dependency {dependency.obstacle}"
+
+
+def _waiting_for_job(tx: Tx, job: Job) -> list[Ref]:
+    key = EntryKey(job.spec.bundle, job.spec.entry)
+    return [other.ref for other in _list_waiting(tx, job.project, key.bundle) if key in entries_of(other)]
+
+
+def _waiting_for_bundle(tx: Tx, bundle: Bundle) -> list[Ref]:
+    return [job.ref for job in _list_waiting(tx, bundle.project, bundle.name)]
+
+
+def _list_waiting(tx: Tx, project: str, bundle: str) -> list[Job]:
+    dependents = list_dependents(Reader(tx, 0.0), project, bundle)
+    return [job for job in dependents if awaits_dependencies(job) or job.status.verdict is not None]
+
+
+def _has_progressed(before: Job, after: Job) -> bool:
+    return progress_of(before) != progress_of(after)
+
+
+def _has_other_jobs(before: Bundle, after: Bundle) -> bool:
+    old, new = before.status, after.status
+    return (old.observed_generation, old.held, old.templates) != (new.observed_generation, new.held, new.templates)
+
+
+WATCHES = (
+    Watches(Job, _waiting_for_job, on=("status",), when=_has_progressed),
+    Watches(Bundle, _waiting_for_bundle, on=("status", "removal"), when=_has_other_jobs),
+)

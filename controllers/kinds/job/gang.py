@@ -1,0 +1,262 @@
+"""Keeps the members of a gang on the same attempt, so that they start, stop and fail together.
+
+Each member is a job with its own reconciles, and reads the other members' statuses. Whatever ends a member's instance
+advances its attempt number. The others then adopt that number, which stops their instances. Rank 0 places an attempt
+once every member has joined it (see gang_placement.py), and the processes start once every member is prepared.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.instance_description import GPU
+from rmctl.controllers.kinds.job import effects, instances, launches, messages, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running
+from rmctl.controllers.kinds.job.recovery import (
+    NO_EXCLUSION,
+    mark_failed,
+    recent_restarts,
+    restart_limit,
+    without_verdict,
+)
+from rmctl.placement import NodeView
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
+from rmctl.resources.kinds.job_gang import GangStage
+from rmctl.resources.kinds.job_references import Place, first_port
+from rmctl.resources.model import updated
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.machine import are_planned
+from rmctl.resources.substitution import NODE_ADDRESS
+from rmctl.resources.values import changed
+
+PLACED_STAGES: tuple[GangStage, ...] = ("placed", "prepared")
+
+
+def is_member(builder: DecisionBuilder) -> bool:
+    """Return True if the job's current run is part of a gang."""
+    return builder.status.gang is not None and builder.job.spec.gang_size is not None
+
+
+def other_members(builder: DecisionBuilder) -> list[Job]:
+    """Return the other jobs that have begun a run in this gang, by rank."""
+    entry = builder.job.spec.entry
+    others = (job for job in builder.view.sibling_jobs if job.spec.entry == entry and not job.deleting)
+    return sorted((job for job in others if job.status.gang is not None), key=lambda job: job.spec.member)
+
+
+def stage_of(status: JobStatus) -> GangStage:
+    """Return the stage that a member has reached in its current attempt."""
+    return "waiting" if status.gang is None or status.gang.attempt != status.attempt else status.gang.stage
+
+
+def with_stage(builder: DecisionBuilder, stage: GangStage) -> DecisionBuilder:
+    assert builder.status.gang is not None
+    return builder.with_status(gang=updated(builder.status.gang, attempt=builder.status.attempt, stage=stage))
+
+
+def is_current(job: Job) -> bool:
+    """Return True if the job's status describes a run of its current spec."""
+    return job.status.observed_generation == job.generation and job.status.run_fingerprint == run_fingerprint(job.spec)
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Catch up with the gang's attempt and its failure, and take up an allocation that rank 0 has made.
+
+    This runs before the job looks at its own exit, so only the first member to fail counts a restart.
+    """
+    if not is_member(builder):
+        return builder
+    others = other_members(builder)
+    newest = max((other.status.attempt for other in others), default=0)
+    if newest > builder.status.attempt:
+        builder = _restart(builder, newest)
+    elif _has_lost_members(builder, others) or _has_missed_start(builder, others):
+        builder = _restart(builder, builder.status.next_attempt)
+    if stage_of(builder.status) == "joined":
+        builder = with_stage(builder, "waiting")  # it joins again if it still needs a node
+    if (claim := builder.wanted_claim) is not None:
+        builder = builder if stage_of(builder.status) in PLACED_STAGES else take_allocation(builder, claim)
+        builder = builder.with_status(address=builder.view.node(claim.node).address or None)
+    return _follow_failure(builder, others)
+
+
+def _has_lost_members(builder: DecisionBuilder, others: list[Job]) -> bool:
+    """Return True if a member of the placed attempt has been deleted, because `count` was lowered."""
+    assert builder.status.gang is not None
+    size = builder.status.gang.size
+    return builder.wanted_claim is not None and sum(other.spec.member <= size for other in others) < size - 1
+
+
+def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
+    """Return True if this member can no longer start its part of an attempt that has been placed."""
+    state, attempt = builder.wanted_state, builder.status.attempt
+    if state is None:
+        placed = (other for other in others if other.status.attempt == attempt and is_current(other))
+        is_placed = any(stage_of(other.status) in PLACED_STAGES for other in placed)
+        return is_placed and stage_of(builder.status) not in PLACED_STAGES
+    begin = builder.view.effects.get(instances.parse_id(builder.wanted).begin_key)
+    if begin is None:
+        return isinstance(state, Exited | Missing | NodeLost)
+    return begin.state == "rejected" and _is_prepared(builder)
+
+
+def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
+    """Move on to another attempt, which stops the current instance without counting a restart."""
+    if builder.wanted_claim is not None:
+        event = Event("JobUpdated", f"is leaving attempt {builder.status.attempt} together with its gang")
+        builder = permits.override(builder, "restart").adding(events=(event,))
+    return changed(builder, status=updated(without_verdict(builder.status), attempt=attempt, phase="pending"))
+
+
+def _follow_failure(builder: DecisionBuilder, others: list[Job]) -> DecisionBuilder:
+    """Fail the job while another member has failed permanently."""
+    failed = [
+        (other, verdict)
+        for other in others
+        if (verdict := other.status.verdict) is not None and verdict.reason not in DERIVED_VERDICTS
+        if other.status.attempt == builder.status.attempt
+    ]
+    own = builder.status.verdict
+    if not failed:
+        is_derived = own is not None and own.reason == "GangFailed"
+        return changed(builder, status=without_verdict(builder.status)) if is_derived else builder
+    other, verdict = failed[0]
+    if own is not None or other.status.observed_generation != other.generation:  # its new spec may clear the failure
+        return builder
+    message = f"rank {other.spec.rank} of its gang ({messages.display_name(other)}) failed: {verdict.message}"
+    recovery = mark_failed(builder.job, builder.status, Verdict(reason="GangFailed", message=message))
+    return changed(builder, status=recovery.status).adding(events=recovery.events)
+
+
+def after_end(builder: DecisionBuilder) -> DecisionBuilder:
+    """Apply the restart limit to the restarts of all members together. `builder` must already reflect the exit."""
+    last = builder.status.last_exit
+    if not is_member(builder) or not builder.status.owes_restart or last is None:
+        return builder
+    statuses = (builder.status, *(other.status for other in other_members(builder)))
+    restarts = tuple(sorted(at for status in statuses for at in recent_restarts(status, builder.now)))
+    allowed = restart_limit(builder.job.spec, builder.view.pool) or 0
+    if len(restarts) < allowed:
+        return builder
+    verdict = messages.restart_limit_reached(messages.last_exit(last), allowed, restarts)
+    recovery = mark_failed(builder.job, builder.status, verdict)
+    return changed(builder, status=recovery.status).adding(events=recovery.events)
+
+
+def take_allocation(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
+    """Record this member's allocation in its status."""
+    status, node = builder.status, builder.view.fleet.node(claim.node)
+    devices = tuple(booking.device for booking in claim.devices)
+    devices = () if are_planned(devices) else devices
+    restarts = (
+        updated(status.restarts, at=(*status.restarts.at, builder.now)) if status.owes_restart else status.restarts
+    )
+    builder = launches.record_node(launches.charge(builder), claim.node, is_new=node is None or not node.booted)
+    return with_stage(builder, "placed").with_status(
+        restarts=restarts,
+        owes_restart=False,
+        next_start_at=None,
+        waiting_since=None,
+        planned_at=None,
+        plans=0,
+        next_node=None,
+        node=claim.node,
+        tier=None if node is None else node.tier,
+        zone=None if node is None else node.zone or None,
+        instance_id=claim.instance,
+        instance_key=builder.job.spec.role,
+        devices=devices,
+        gpu_index=_gpu_index(node, devices),
+        reservation=_reservation(node, claim),
+        **NO_EXCLUSION,
+    )
+
+
+def _gpu_index(node: NodeView | None, devices: tuple[str, ...]) -> int | None:
+    board = None if node is None else node.board
+    if board is None:
+        return None
+    indexes = (board.ids.index(device) for device in devices if device in board.ids)
+    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)
+
+
+def _reservation(node: NodeView | None, claim: Allocation) -> TakenFrom | None:
+    if node is None or claim.inside is None:
+        return None
+    booking = next((c for c in node.claims.values() if c.reservation == claim.inside and not c.inside), None)
+    name = "" if booking is None else booking.owner.rpartition("/")[2]
+    return TakenFrom(name=name, uid=claim.inside, until=claim.ends_at)
+
+
+def describe_missing_addresses(builder: DecisionBuilder) -> str:
+    """Describe what a placed member needs before it can be prepared, or return an empty string.
+
+    A process cannot be given new addresses later, so references to other members must be up to date first.
+    """
+    known = {place.job: place.node for places in builder.job.spec.peers.values() for place in places}
+    for other in other_members(builder):
+        name, status = messages.display_name(other), other.status
+        is_placed = status.attempt == builder.status.attempt and stage_of(status) in PLACED_STAGES
+        lacks_address = other.spec.rank == 0 and not status.address
+        if not is_placed or lacks_address or known.get(name, status.node) != status.node:
+            return f"is waiting for the address of {name}"
+    return ""
+
+
+def leader_of(builder: DecisionBuilder) -> Place:
+    """Return rank 0's endpoint. Rank 0 itself gets a reference that its node fills in."""
+    leader = next(job for job in (builder.job, *other_members(builder)) if job.spec.rank == 0)
+    address = f"${{{NODE_ADDRESS}}}" if leader is builder.job else leader.status.address or ""
+    return Place(
+        job=messages.display_name(leader), address=address, port=first_port(leader.spec.requirements.host_ports)
+    )
+
+
+def start_together(builder: DecisionBuilder) -> DecisionBuilder:
+    """Start the prepared instance once every member's instance is prepared."""
+    claim, instance = builder.wanted_claim, instances.parse_id(builder.wanted)
+    if not is_member(builder) or builder.job.deleting or claim is None or not _is_prepared(builder):
+        return builder
+    if instance.begin_key in builder.view.effects:
+        return builder
+    builder = with_stage(builder, "prepared")
+    late = next((other for other in other_members(builder) if stage_of(other.status) != "prepared"), None)
+    if late is None:
+        return builder.adding(effects=(effects.begin(builder.job, instance, claim.node),))
+    if builder.view.node(claim.node).silent:
+        return builder
+    message = f"is prepared on {claim.node} and is waiting for {messages.display_name(late)} to be prepared"
+    return builder.report(condition("Ready", False, "WaitingForGang", message), placed_on=claim.node)
+
+
+def _is_prepared(builder: DecisionBuilder) -> bool:
+    state = builder.wanted_state
+    return isinstance(state, Running) and state.row.state == "prepared"
+
+
+def cancel_obsolete_starts(builder: DecisionBuilder) -> DecisionBuilder:
+    """Cancel the commands that would start a prepared instance of an earlier attempt."""
+    if builder.job.status.gang is None:
+        return builder
+    keep = builder.protected_instances
+    records = (record for record in builder.view.effects.values() if record.kind == effects.BEGIN)
+    return builder.adding(
+        cancel=(r.key for r in records if r.request["instance"] not in keep and not (r.final or r.cancelled))
+    )
+
+
+def notify_members(builder: DecisionBuilder) -> DecisionBuilder:
+    """Enqueue the other members if the part of the status that they read has changed."""
+    job = builder.job
+    if builder.status.gang is None or (_shared(job.status) == _shared(builder.status) and not job.deleting):
+        return builder
+    members = (
+        other for other in builder.view.sibling_jobs if other.spec.entry == job.spec.entry and not other.deleting
+    )
+    return builder.adding(enqueue=(other.ref for other in members))
+
+
+def _shared(status: JobStatus) -> tuple[object, ...]:
+    return status.observed_generation, status.attempt, status.gang, status.phase, status.verdict, status.address

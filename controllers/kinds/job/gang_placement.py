@@ -1,0 +1,159 @@
+"""Places a gang: rank 0 allocates capacity for every member in one decision, or for none of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
+from rmctl.controllers.kinds.job import gang, instances, launches, placement, queueing, running
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.messages import display_name
+from rmctl.controllers.kinds.job.placer import claim_for, placement_event, placement_request
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION
+from rmctl.controllers.kinds.job.view import Sibling
+from rmctl.controllers.placement_requests import SiblingSpec, owner_of
+from rmctl.controllers.provisioner import GangAssignment, Provisioner
+from rmctl.placement import FleetView, Request
+from rmctl.placement.explain.trace import summary
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
+from rmctl.resources.values import changed
+
+
+class Member(NamedTuple):
+    """A member as rank 0 sees it. `builder` serves only to build its request and its allocation."""
+
+    builder: DecisionBuilder
+    held: Mapping[str, str]
+    """The allocations of its ended instances, mapped to their nodes."""
+
+
+def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
+    """Join the gang's attempt. Rank 0 then places the gang if all other members have joined too."""
+    job = builder.job
+    if not gang.is_member(builder) or builder.outdated:
+        return _wait(builder, "is waiting for the rest of its gang to finish before it is updated", may_hold=False)
+    builder, others = gang.with_stage(builder, "joined"), gang.other_members(builder)
+    if len(others) + 1 != job.spec.gang_size or any(other.spec.gang_size != job.spec.gang_size for other in others):
+        return _wait(builder, "is waiting for the rest of its gang to be created or updated", may_hold=False)
+    if (stopped := next((other for other in others if not other.spec.active), None)) is not None:
+        name = display_name(stopped)
+        return _wait(builder, f"is waiting for its gang: {name} is stopped; run `rmctl start {name}`", may_hold=False)
+    if (late := next((other for other in others if not _has_joined(other, builder.status.attempt)), None)) is not None:
+        action = "stop" if late.status.phase in ("running", "stopping") else "be ready for scheduling"
+        return _wait(builder, f"is waiting for its gang: {display_name(late)} must {action} first", may_hold=True)
+    if job.spec.rank > 0:
+        return _wait(builder, f"is waiting for its gang to be scheduled by {display_name(others[0])}", may_hold=True)
+    members = [_member(builder, other) for other in (changed(job, status=builder.status), *others)]
+    if job.is_held_back and not any(member.held for member in members):
+        return placement.join_backlog(_with_original_age(builder))
+    return _place(builder, pool, members)
+
+
+def _has_joined(job: Job, attempt: int) -> bool:
+    return gang.is_current(job) and job.status.attempt == attempt and gang.stage_of(job.status) == "joined"
+
+
+def _wait(builder: DecisionBuilder, message: str, *, may_hold: bool) -> DecisionBuilder:
+    """Wait for other members. With `may_hold`, keep the old allocation so that the gang can restart in place."""
+    held = [
+        claim
+        for claim in builder.ended_claims
+        if may_hold and not builder.view.node(claim.node).silent and not is_draining_node(builder, claim.node)
+    ]
+    node = held[0].node if held else None
+    builder = changed(builder, ended_claims=tuple(claim for claim in builder.ended_claims if claim not in held))
+    waiting = builder.releasing_claims().without_instance().with_status(phase="pending", node=node, waiting_since=None)
+    placed_on = None if node is None else f"{node}, capacity held for the next start"
+    return waiting.report(condition("Ready", False, "WaitingForGang", message), placed_on=placed_on)
+
+
+def _with_original_age(builder: DecisionBuilder) -> DecisionBuilder:
+    assert builder.status.gang is not None
+    return builder.with_status(waiting_since=builder.status.gang.queued_at)
+
+
+def _member(leader: DecisionBuilder, job: Job) -> Member:
+    """Build a member's view of the gang. Unlike a single job, it does not avoid the node on which it failed."""
+    view, owner = leader.view, owner_of(job.ref)
+    everyone = (Sibling(leader.job.ref, SiblingSpec(leader.job.ref, leader.job.spec)), *view.siblings)
+    status = updated(job.status, plans=leader.status.plans)
+    status = status if status.excluded_cause == "refused" else updated(status, **NO_EXCLUSION)
+    nodes = filter(None, map(view.fleet.node, view.fleet.nodes_of(owner)))
+    held = {name: node.name for node in nodes for name, claim in node.claims.items() if claim.owner == owner}
+    siblings = tuple(sibling for sibling in everyone if sibling.ref != job.ref)
+    return Member(changed(leader, job=job, status=status, view=changed(view, siblings=siblings)), held)
+
+
+def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> DecisionBuilder:
+    """Replace all of the gang's allocations. If it does not fit, it gives them up and waits like any other job."""
+    view = builder.view
+    provisioner = view.provisioner(pool)
+    closed: dict[str, str] = {}
+    for member in members:
+        closed |= provisioner.for_job(member.builder.job, member.builder.status, builder.now).closed
+    provisioner = Provisioner(pool, view.scheduling, view.supply, closed)
+    released = builder.adding(
+        claims=(Release(name) for member in members[1:] for name in member.held),
+        enqueue=(member.builder.job.ref for member in members[1:] if member.held),
+    )
+    if builder.facts.conflicts:
+        return placement.report_conflicts(_with_original_age(released))
+    with view.fleet.without(name for member in members for name in member.held) as fleet:
+        requests = [_request(member.builder, fleet) for member in members]
+        with queueing.holding(builder, fleet):
+            assignment = _assign(builder, provisioner, fleet, members, requests)
+        verdict = queueing.check(
+            builder, requests, fleet, provisioner.policy, next(iter(assignment.gang.members), None)
+        )
+    if verdict is not None:
+        return placement.report_verdict(_with_original_age(released), verdict)
+    assert assignment.gang.plan is not None
+    payload = summary(assignment.gang.plan, provisioner.policy.ranking).to_dict()
+    if not assignment.gang.members:
+        problem = f"its gang of {len(members)} does not fit: {assignment.gang.reason}"
+        return placement.report_no_fit(_with_original_age(released), payload, problem)
+    claims = [
+        claim_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))
+        for member, placed in zip(members, assignment.gang.members, strict=True)
+    ]
+    event = placement_event(assignment.gang.members[0], payload)
+    placed = gang.take_allocation(released.releasing_claims(), claims[0]).adding(
+        changes=map(AddNode, assignment.machines),
+        claims=(Reserve(claim, request.labels) for claim, request in zip(claims, requests, strict=True)),
+        events=(event,),
+    )
+    devices = [booking.device for booking in claims[0].devices]
+    return running.issue_start(placed, claims[0].node, devices, builder.status, cite=event)
+
+
+def _request(member: DecisionBuilder, fleet: FleetView) -> Request:
+    """Build a member's request. A node that rejected its start for a transient reason is still a last resort."""
+    status = member.status
+    request = placement_request(member.job, status, member.view, fleet, member.facts.excluded, now=member.now)
+    lacking = {refusal.node for refusal in status.refusals} | member.facts.excluded.keys()
+    chances = {node for node in (status.excluded_node,) if node is not None and node not in lacking}
+    return changed(request, second_chance=request.second_chance | chances)
+
+
+def _assign(
+    builder: DecisionBuilder,
+    provisioner: Provisioner,
+    fleet: FleetView,
+    members: Sequence[Member],
+    requests: Sequence[Request],
+) -> GangAssignment:
+    """Keep the members that still hold capacity on their nodes if possible, and otherwise place the gang afresh."""
+    identities = [launches.identity(member.builder, member.builder.status.attempt) for member in members]
+    if any(member.held for member in members):
+        in_place = [
+            changed(request, pin=request.pin or next(iter(member.held.values()), None))
+            for member, request in zip(members, requests, strict=True)
+        ]
+        assignment = provisioner.assign_gang(in_place, fleet, identities, seed=builder.facts.seed)
+        if assignment.gang.members:
+            return assignment
+    return provisioner.assign_gang(requests, fleet, identities, seed=builder.facts.seed)

@@ -1,0 +1,60 @@
+"""Makes a job wait for its own reservation, so that the two do not take the same amount of capacity twice."""
+
+from __future__ import annotations
+
+from rmctl.controllers.expansion import BUNDLE_LABEL
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.messages import display_name
+from rmctl.controllers.placement_requests import asks_of
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+RECHECK_SECONDS = 30.0
+"""Nothing enqueues the job if the reservation's spec is changed so that it no longer applies."""
+
+
+def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Return the decision for a job whose reservation is due but has never been booked, or None if it has no such.
+
+    A job that is restarting does not wait, so a new reservation cannot keep a service down.
+    """
+    job, now = builder.job, builder.now
+    if not builder.view.unbooked or builder.ended_claims or builder.status.owes_restart:
+        return None
+    due = (other for other in builder.view.unbooked if other.spec.start is None or other.spec.start <= now)
+    own = (other for other in due if other.spec.holder in (job.spec.bundle, display_name(job)))
+    reservation = next((other for other in own if _is_useful(other.spec, job.spec)), None)
+    if reservation is None:
+        return None
+    ready = condition("Ready", False, "WaitingForReservation", f"is waiting for {reservation.ref} to be booked")
+    waiting = builder.without_instance().with_status(phase="pending").blocked_by(ready.reason, str(reservation.ref))
+    waiting = waiting.adding(enqueue=(reservation.ref,) if reservation.status.priority != job.spec.priority else ())
+    return waiting.report(ready, next_reconcile=now + RECHECK_SECONDS)
+
+
+def _is_useful(reservation: ReservationSpec, job: JobSpec) -> bool:
+    """Return True if the reservation would hold any resource that the job needs."""
+    amounts, needs = reservation.amounts, job.requirements
+    return bool(
+        reservation.lease
+        or amounts.vcpu_milli
+        or (amounts.memory_mib and needs.required_memory_mib)
+        or (amounts.cores and needs.required_cores)
+        or (reservation.devices and asks_of(job))
+    )
+
+
+def _waiting_jobs(tx: Tx, reservation: Reservation) -> list[Ref]:
+    bundle = reservation.holder_bundle
+    jobs = resources.labelled(tx, "job", BUNDLE_LABEL, bundle, reservation.project) if bundle else ()
+    return [job.ref for job in jobs if isinstance(job, Job) and job.blocker_for("WaitingForReservation")]
+
+
+WATCH = Watches(
+    Reservation, _waiting_jobs, on=("status", "removal"), when=lambda old, new: old.is_unbooked != new.is_unbooked
+)

@@ -1,0 +1,34 @@
+"""The state that the members of a gang share with each other, and the variables that tell each member its rank."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from rmctl.resources.model import Frozen, Instant
+
+GangStage = Literal["waiting", "joined", "placed", "prepared"]
+
+
+class GangProgress(Frozen):
+    """How far a member has got with one of its gang's attempts."""
+
+    size: int
+    """The number of members in the current run."""
+    queued_at: Instant
+    """When the run began. A gang that has lost its nodes keeps this position in the queue."""
+    attempt: int = 0
+    """The attempt that `stage` refers to."""
+    stage: GangStage = "waiting"
+    """`joined`: its earlier instances have ended, and it can be placed. `placed`: it has an allocation. `prepared`: its
+    node has its image and files. The processes start once every member is prepared."""
+
+
+def gang_variables(rank: int, size: int, leader_address: str, leader_port: int | None) -> dict[str, str]:
+    """Return a member's environment variables, under both rmctl's and torchrun's names."""
+    values = {
+        ("RM_RANK", "PET_NODE_RANK"): rank,
+        ("RM_GANG_SIZE", "PET_NNODES"): size,
+        ("RM_LEADER_ADDRESS", "PET_MASTER_ADDR"): leader_address,
+        ("RM_LEADER_PORT", "PET_MASTER_PORT"): leader_port,
+    }
+    return {name: str(value) for names, value in values.items() if value is not None for name in names}

@@ -1,0 +1,210 @@
+"""`after`, with the real store and controllers and fake agents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.controllers.dependency_rules import check_dependencies
+from rmctl.controllers.planning.bundle_change import fleet_after
+from rmctl.controllers.planning.preview import preview
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.validation import Invalid, parse
+from rmctl.store.capacity import ledger
+from tests.support.array_fleet import ARRAY, ArrayFleet, array_fleet
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import ElasticFleet
+
+DROP = {"onRuntimeFailure": "drop"}
+A, B, C = (f"job/p/primary/{name}" for name in "abc")
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with array_fleet(tmp_path, clouds) as instance:
+        instance.apply("pool/local", a_pool())
+        instance.join("n1", vcpu=8)
+        yield instance
+
+
+def step(name: str, **fields: Any) -> dict[str, Any]:
+    return a_job_entry(name, runToCompletion=True, **{"requirements": DROP, **fields})
+
+
+def started(fleet: ElasticFleet) -> list[str]:
+    return [start.spec.job_name for start in fleet.agents["n1"].starts]
+
+
+def holders(fleet: ElasticFleet) -> list[str]:
+    with fleet.store.read() as tx:
+        return sorted(claim.owner.name for claim in ledger.list_allocations(tx))
+
+
+def test_a_job_waits_without_capacity_until_every_job_of_the_entry_has_completed(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", a_bundle(step("b", after={"a": "completed"}), step("a", count=2)))
+    fleet.exit(A, 0)
+    assert (fleet.condition(B), holders(fleet)) == (
+        ("WaitingForJob", "is waiting for a to complete"),
+        ["p.primary.a-2"],
+    )
+    assert (list(fleet.manager.fleet.backlog("local")), fleet.why(B).steps) == ([], (f"rmctl why {A}-2",))
+    assert fleet.condition("bundle/p") == (
+        "WaitingForJob",
+        "1 of 3 jobs running, 1 waiting, 1 completed; 1 of 2 a ready; b is waiting for a to complete",
+    )
+    fleet.exit(f"{A}-2", 0)
+    fleet.exit(B, 0)
+    assert fleet.condition("bundle/p", "Complete") == ("Completed", "all jobs completed")
+
+
+def test_a_failure_fails_the_dependents_but_starts_the_job_that_waits_for_the_end(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", a_bundle(step("a"), step("b", after={"a": "completed"}), step("c", after={"b": "ended"})))
+    fleet.exit(A, 1)
+    assert (fleet.get(B).status.terminal, fleet.get("bundle/p").status.broken.job, started(fleet)) == (
+        "DependencyFailed: its dependency p/primary/a has failed",
+        "p/primary/a",
+        ["a", "c"],
+    )
+
+
+@pytest.mark.parametrize("restarted", [A, "bundle/p"])
+def test_retrying_the_failed_dependency_resumes_the_pipeline(fleet: ElasticFleet, restarted: str) -> None:
+    fleet.apply("bundle/p", a_bundle(step("a"), step("b", after={"a": "completed"})))
+    fleet.exit(A, 1)
+    fleet.apply(restarted, {"restartedAt": rfc3339(fleet.clock.time)})
+    fleet.advance(2)
+    assert (fleet.condition(B)[0], started(fleet)) == ("WaitingForJob", ["a", "a"])
+    fleet.exit(A, 0)
+    assert started(fleet) == ["a", "a", "b"]
+
+
+def test_an_array_waits_for_its_dependency_and_is_waited_for(fleet: ArrayFleet) -> None:
+    fleet.hold_tasks()
+    fleet.submit(1, step("a"), step("b", after={"sweep": "completed"}), after={"a": "completed"})
+    assert (fleet.condition(ARRAY)[0], fleet.slot_nodes()) == ("WaitingForJob", [])
+    fleet.exit("job/lab/primary/a", 0)
+    assert started(fleet) == ["a", "sweep"]
+    fleet.finish(0)
+    assert started(fleet) == ["a", "sweep", "b"]
+
+
+def test_a_crash_restart_does_not_wait(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", a_bundle(a_job_entry("a"), a_job_entry("b", after={"a": "ready"})))
+    fleet.apply(A, {"active": False, "restartedAt": rfc3339(fleet.clock.time)})
+    fleet.exit(B, 1)
+    fleet.advance(6)
+    assert started(fleet) == ["a", "b", "b"]
+
+
+def service_after_migration(version: str) -> dict[str, Any]:
+    env = {"VERSION": version}
+    entries = step("a", env=env), a_job_entry("b", env=env, after={"a": "completed"})
+    return a_bundle(*entries, update={"readyTimeoutSeconds": 5})
+
+
+def test_the_old_instance_and_the_rollout_timeout_wait_for_the_new_dependency(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", service_after_migration("1"))
+    fleet.exit(A, 0)
+    fleet.apply("bundle/p", service_after_migration("2"))
+    fleet.advance(10)
+    assert (fleet.condition(B), fleet.get("bundle/p").status.rollout.halt) == (
+        ("WaitingForJob", "is running on n1 with its old spec: waiting for a to complete"),
+        None,
+    )
+    fleet.exit(A, 0)
+    assert (started(fleet), fleet.condition("bundle/p")[0]) == (["a", "b", "a", "b"], "AllRunning")
+
+
+def test_the_old_instance_keeps_running_if_the_new_dependency_fails(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", service_after_migration("1"))
+    fleet.exit(A, 0)
+    fleet.apply("bundle/p", service_after_migration("2"))
+    fleet.exit(A, 1)
+    assert (fleet.get(B).status.phase, fleet.condition(B, "Stalled")[0]) == ("running", "DependencyFailed")
+
+
+def test_a_job_waits_for_jobs_that_a_canary_holds_back_and_the_rollout_reports_the_pause(fleet: ElasticFleet) -> None:
+    for version in "12":
+        env = {"VERSION": version}
+        entries = a_job_entry("a", env=env, count=2), a_job_entry("b", env=env, after={"a": "ready"})
+        fleet.apply("bundle/p", a_bundle(*entries, update={"canary": 1}))
+    assert fleet.get("bundle/p").status.rollout.is_paused
+    assert fleet.get(B).status.deferred.message == "waiting for a to be ready: p/primary/a-2 has not been updated yet"
+
+
+def test_a_job_whose_address_its_dependency_needs_is_placed_first(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", a_bundle(step("a", env={"B": "${job.b.address}"}), step("b", after={"a": "completed"})))
+    assert (fleet.condition(B)[1], started(fleet)) == ("is assigned to n1 and is waiting for a to complete", ["a"])
+    fleet.exit(A, 1)
+    assert (fleet.get(B).status.phase, holders(fleet)) == ("dropped", [])
+
+
+def test_a_job_waits_for_a_missing_bundle_and_then_postpones_its_deletion(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", a_bundle(step("a"), step("b", after={"q/a": "completed", "a": "completed"})))
+    fleet.exit(A, 0)
+    assert fleet.condition(B)[1] == 'is waiting for q/a to complete: bundle "q" does not exist'
+    fleet.apply(A, {"restartedAt": rfc3339(fleet.clock.time)})
+    fleet.apply("bundle/q", a_bundle(step("a"), deleteAfterSeconds=0))
+    fleet.exit("job/q/primary/a", 0)
+    assert fleet.get("bundle/q").status.delete_at is None
+    fleet.exit(A, 0)
+    assert (fleet.get(B).status.phase, fleet.get("bundle/q").status.delete_at) == ("running", fleet.clock.time)
+
+
+def test_a_plan_lets_a_job_reuse_the_capacity_of_its_dependencies(fleet: ElasticFleet) -> None:
+    whole = {"requiredCapacity": 8}
+    entries = [step(name, requirements=whole, after={other: "completed"}) for name, other in ("cb", "ba")]
+    fleet.apply("bundle/p", a_bundle(*entries, step("a", requirements=whole)))
+    bundle, view = fleet.get("bundle/p"), fleet.manager.fleet
+    with fleet.store.read() as tx:
+        previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
+    assert [(one.node, one.waits_for) for one in previews] == [
+        ("n1", "b to complete"),
+        ("n1", "a to complete"),
+        ("n1", ""),
+    ]
+
+
+OTHERS = {"q": a_bundle(step("x", after={"p/a": "ended"}), a_job_entry("nightly", schedule={"cron": "0 3 * * *"}))}
+
+
+@pytest.mark.parametrize(
+    ("after", "errors", "warnings"),
+    [
+        ({"b": "ready"}, ["spec.jobs[0].after: cycle a → b → a"], []),
+        ({"a": "ready"}, ["spec.jobs[0].after: cycle a → a"], []),
+        ({"q/x": "ready"}, ["spec.jobs[0].after: cycle a → q/x → a"], []),
+        ({"db": "ready"}, ['spec.jobs[0].after.db: no job "db" in this bundle'], []),
+        ({"q/nightly": "ended"}, ['spec.jobs[0].after.q/nightly: "q/nightly" is a cron job, which never ends'], []),
+        ({"r/x": "ready"}, [], ['spec.jobs[0].after.r/x: bundle "r" does not exist yet; the job will wait for it']),
+    ],
+)
+def test_admission_checks_dependencies(after: dict[str, str], errors: list[str], warnings: list[str]) -> None:
+    spec = BundleSpec.model_validate(a_bundle(step("a", after=after), step("b", after={"a": "ready"})))
+    problems, warned = check_dependencies("p", spec, OTHERS.get)
+    assert (list(map(str, problems)), warned) == (errors, warnings)
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"after": ["db"]}, "expected a map from job to ready, completed or ended, such as {db: completed}"),
+        ({"after": {"p/primary/db": "ready"}}, '"p/primary/db" must be JOB or BUNDLE/JOB'),
+        ({"after": {"db": "ready"}, "schedule": {"cron": "* * * * *"}}, "cannot be combined with schedule"),
+    ],
+)
+def test_a_malformed_after_is_rejected(fields: dict[str, Any], error: str) -> None:
+    with pytest.raises(Invalid) as raised:
+        parse(BundleSpec, a_bundle(a_job_entry(**fields)), path="spec")
+    assert list(map(str, raised.value.errors)) == [f"spec.jobs[0].after: {error}"]

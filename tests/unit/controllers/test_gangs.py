@@ -1,0 +1,232 @@
+"""Gangs and reservation holders, with the real store and controllers and fake agents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.agents.messages import command_to_wire
+from rmctl.controllers.expansion import expand
+from rmctl.controllers.planning.bundle_change import fleet_after
+from rmctl.controllers.planning.preview import preview
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.records.effect import NO_IMAGE, Deferred, Rejected
+from rmctl.resources.validation import Invalid
+from rmctl.store.capacity import ledger
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import BOOT_SECONDS, ElasticFleet, a_tier, elastic_fleet
+
+LEADER, FOLLOWER = "job/g/primary/train", "job/g/primary/train-2"
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with elastic_fleet(tmp_path, clouds) as instance:
+        instance.apply("pool/local", a_pool())
+        for name in ("n1", "n2", "n3"):
+            instance.join(name)
+        yield instance
+
+
+def a_gang(count: int = 2, requirements: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
+    """Return a bundle whose members each need a whole node."""
+    needs = {"requiredCapacity": 2, "requiredHostPorts": ["29500/tcp"], **(requirements or {})}
+    return a_bundle(a_job_entry("train", gang=True, count=count, requirements=needs, **fields))
+
+
+def nodes_held(fleet: ElasticFleet, bundle: str = "g") -> list[str]:
+    with fleet.store.read() as tx:
+        claims = ledger.list_allocations(tx)
+    return sorted(claim.node for claim in claims if claim.owner.name.startswith(f"{bundle}."))
+
+
+def states(fleet: ElasticFleet) -> list[tuple[str, int, str | None]]:
+    return [(job.status.phase, job.status.attempt, job.status.node) for job in map(fleet.get, (LEADER, FOLLOWER))]
+
+
+def running(fleet: ElasticFleet, **fields: Any) -> list[str]:
+    """Start the gang, and return its nodes by rank."""
+    fleet.apply("bundle/g", a_gang(**fields))
+    assert fleet.is_running()
+    return [node or "" for _, _, node in states(fleet)]
+
+
+def test_a_gang_that_does_not_fit_holds_nothing_and_is_one_backlog_entry(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/first", a_gang())
+    fleet.apply("bundle/g", a_gang())
+    assert (nodes_held(fleet), [job.name for job in fleet.manager.fleet.backlog("local")]) == ([], ["g.primary.train"])
+    assert "its gang of 2 does not fit: 1 of 2 members fit" in fleet.condition(LEADER)[1]
+    assert fleet.why(FOLLOWER).steps == (f"rmctl why {LEADER}",)
+    fleet.delete("bundle/first")
+    assert fleet.is_running()
+
+
+def test_each_member_gets_its_rank_and_the_leaders_endpoint(fleet: ElasticFleet) -> None:
+    first, second = running(fleet)
+    env = command_to_wire(fleet.agents[second].starts[0]).start.env
+    assert {name: value for name, value in env.items() if "TOO_OLD" not in name} == {
+        **dict.fromkeys(("RM_RANK", "PET_NODE_RANK"), "1"),
+        **dict.fromkeys(("RM_GANG_SIZE", "PET_NNODES"), "2"),
+        **dict.fromkeys(("RM_LEADER_ADDRESS", "PET_MASTER_ADDR"), fleet.get(f"node/{first}").status.address),
+        **dict.fromkeys(("RM_LEADER_PORT", "PET_MASTER_PORT"), "29500"),
+    }
+
+
+def test_no_member_starts_until_all_are_prepared(fleet: ElasticFleet) -> None:
+    fleet.refusal = lambda _agent, start: Deferred("pulling", 1.0) if start.spec.rank == 1 else None
+    fleet.apply("bundle/g", a_gang())
+    assert fleet.condition(LEADER)[1].endswith("is waiting for g/primary/train-2 to be prepared")
+    fleet.refusal = lambda _agent, _start: None
+    fleet.wait(fleet.is_running, 5)
+
+
+def test_a_gang_avoids_a_node_that_rejects_a_member(fleet: ElasticFleet) -> None:
+    fleet.refusal = lambda agent, _start: Rejected("no such image", NO_IMAGE) if agent.name == "n1" else None
+    fleet.apply("bundle/g", a_gang())
+    fleet.wait(fleet.is_running, 30)
+    assert (nodes_held(fleet), fleet.get(LEADER).status.restarts.failed) == (["n2", "n3"], 0)
+
+
+def test_a_failure_restarts_every_member_in_place_and_counts_once(fleet: ElasticFleet) -> None:
+    first, second = running(fleet)
+    fleet.apply("bundle/other", a_gang())
+    fleet.exit(FOLLOWER, 1)
+    assert (states(fleet), nodes_held(fleet, "other")) == ([("pending", 2, first), ("backoff", 2, second)], [])
+    fleet.advance(5)
+    assert states(fleet) == [("running", 2, first), ("running", 2, second)]
+    assert [fleet.get(job).status.restarts.last_hour for job in (LEADER, FOLLOWER)] == [0, 1]
+
+
+def test_a_completed_member_stops_no_other_but_restarts_with_its_gang(fleet: ElasticFleet) -> None:
+    running(fleet)
+    fleet.exit(LEADER, 0)
+    assert [phase for phase, _, _ in states(fleet)] == ["completed", "running"]
+    fleet.exit(FOLLOWER, 1)
+    fleet.advance(5)
+    assert [state[:2] for state in states(fleet)] == [("running", 2)] * 2
+
+
+def test_the_members_share_one_restart_limit_and_fail_together(fleet: ElasticFleet) -> None:
+    running(fleet, requirements={"maxRestartsPerHour": 1})
+    fleet.exit(LEADER, 1)
+    fleet.advance(5)
+    fleet.exit(FOLLOWER, 1)
+    verdicts = [fleet.get(job).status.verdict.reason for job in (LEADER, FOLLOWER)]
+    assert (verdicts, nodes_held(fleet)) == (["GangFailed", "RestartCeiling"], [])
+    fleet.apply(LEADER, {"restartedAt": rfc3339(fleet.clock.time)})
+    assert fleet.is_running()
+
+
+def test_a_gang_that_loses_a_node_gives_up_the_rest_and_keeps_its_age(fleet: ElasticFleet) -> None:
+    queued_at = fleet.clock.time
+    _, second = running(fleet)
+    fleet.apply("bundle/other", a_bundle(a_job_entry(requirements={"requiredCapacity": 2})))
+    fleet.disconnect(second)
+    fleet.wait(lambda: fleet.condition(LEADER)[0] == "NoFit", 120)
+    assert (nodes_held(fleet), fleet.get(LEADER).status.waiting_since) == ([], queued_at)
+
+
+def test_an_update_waits_for_the_last_running_member(fleet: ElasticFleet) -> None:
+    running(fleet)
+    fleet.exit(LEADER, 0)
+    fleet.apply("bundle/g", a_gang(env={"VERSION": "2"}))
+    assert [state[:2] for state in states(fleet)] == [("completed", 1), ("running", 1)]
+    fleet.exit(FOLLOWER, 0)
+    assert fleet.is_running()
+
+
+def test_stopping_one_member_stops_the_gang_until_it_is_started(fleet: ElasticFleet) -> None:
+    running(fleet)
+    fleet.apply(FOLLOWER, {"active": False, "restartedAt": rfc3339(fleet.clock.time)})
+    assert (fleet.condition(LEADER)[1], nodes_held(fleet)) == (
+        "is waiting for its gang: g/primary/train-2 is stopped; run `rmctl start g/primary/train-2`",
+        [],
+    )
+    fleet.apply(FOLLOWER, {"active": True})
+    assert fleet.is_running()
+
+
+def test_lowering_the_count_restarts_the_remaining_members(fleet: ElasticFleet) -> None:
+    running(fleet, count=3)
+    fleet.apply("bundle/g", a_gang(2))
+    sizes = {fleet.get(job).status.gang.size for job in (LEADER, FOLLOWER)}
+    assert (fleet.is_running(), sizes, len(nodes_held(fleet))) == (True, {2}, 2)
+
+
+def test_a_plan_shows_no_member_as_placed_unless_all_fit(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/g", a_gang(4))
+    bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
+    with fleet.store.read() as tx:
+        previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
+    assert [one.answer for one in previews] == ["unschedulable"] * 4
+
+
+@pytest.mark.parametrize(("max_nodes", "launched"), [(1, 0), (2, 2)])
+def test_a_gang_launches_all_its_instances_or_none(
+    tmp_path: Path, clouds: Clouds, max_nodes: int, launched: int
+) -> None:
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        fleet.apply("pool/local", {"tiers": [a_tier(maxNodes=max_nodes)]})
+        fleet.apply("bundle/g", a_gang())
+        fleet.advance(BOOT_SECONDS + 2)
+        assert (len(fleet.list("node")), fleet.is_running()) == (launched, bool(launched))
+
+
+def test_a_container_uses_the_hosts_network_by_default() -> None:
+    jobs = expand("g", BundleSpec.model_validate(a_gang(image="torch:2")), {})
+    assert [job.spec.container.network for job in jobs] == ["host", "host"]
+
+
+@pytest.mark.parametrize(
+    ("bundle", "error"),
+    [
+        (a_gang(schedule={"cron": "* * * * *"}), "gang: cannot be combined with schedule"),
+        (a_gang(restartOn="always"), "gang: cannot be combined with restartOn: always"),
+        (a_gang() | {"resiliencePolicy": {}}, "gang: cannot be combined with a backup replica (resiliencePolicy)"),
+        (a_gang(requirements={"requiredHostPorts": []}, tasks=5), "tasks: cannot be combined with gang"),
+    ],
+)
+def test_settings_that_would_split_a_gang_are_rejected(bundle: dict[str, Any], error: str) -> None:
+    with pytest.raises(Invalid) as raised:
+        expand("g", BundleSpec.model_validate(bundle), {})
+    assert list(map(str, raised.value.errors)) == [f"spec.jobs[0].{error}"]
+
+
+def reserve_busy_fleet(fleet: ElasticFleet) -> None:
+    """Fill the fleet, and then request two nodes for bundle `g`."""
+    for name in ("x", "y", "z"):
+        fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements={"requiredCapacity": 2})))
+    fleet.apply("reservation/g", {"pool": "local", "amounts": {"vcpuMilli": 2000}, "gang": {"size": 2}, "holder": "g"})
+
+
+def test_a_holders_jobs_wait_for_its_reservation_which_takes_their_priority(fleet: ElasticFleet) -> None:
+    reserve_busy_fleet(fleet)
+    fleet.apply("bundle/g", a_gang() | {"priority": 7})
+    fleet.delete("bundle/x")
+    assert (fleet.condition(LEADER), fleet.get("reservation/g").status.priority, nodes_held(fleet)) == (
+        ("WaitingForReservation", "is waiting for reservation/g to be booked"),
+        7,
+        [],
+    )
+    fleet.delete("bundle/y")
+    assert [fleet.get(job).status.reservation.name for job in (LEADER, FOLLOWER)] == ["g", "g"]
+
+
+def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet) -> None:
+    reserve_busy_fleet(fleet)
+    fleet.apply("bundle/g", a_bundle(a_job_entry()))
+    fleet.delete("bundle/x")
+    assert nodes_held(fleet) == []
+    fleet.delete("reservation/g")
+    assert fleet.is_running()
