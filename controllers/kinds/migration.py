@@ -60,10 +60,7 @@ class MigrationController:
             status.model_copy(update={"conditions": tuple(_conditions(resource, status))}),
             finalizers=() if status.is_finished else None,
             events=tuple(_events(resource, status)),
-            enqueue=(
-                *((_job_of(resource),) if status.is_finished or status.phase == "pending" else ()),
-                *((Ref("drain", status.source_node),) if status.source_node and status != resource.status else ()),
-            ),
+            enqueue=(_job_of(resource),) if status.is_finished or status.phase == "pending" else (),
         )
 
 

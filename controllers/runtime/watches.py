@@ -34,6 +34,8 @@ class Watches(Generic[R]):
     on: tuple[Write, ...] = get_args(Write)
     when: Callable[[R, R], bool] | None = None
     """Filters updates, given the resource before and after. Creations and removals always pass."""
+    debounce_seconds: Callable[[Tx, Ref], float] = lambda _tx, _key: 0.0
+    """How long a key may wait, so that one reconcile covers several writes."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +99,7 @@ class ControllerWatches:
         for watcher, watch in self._watches.get((type(resource), write), ()):
             if watch.when is None or before is None or watch.when(before, resource):
                 for ref in listing.list_refs(tx, watcher) if watch.keys is None else watch.keys(tx, resource):
-                    queue.enqueue(tx, ref)
+                    queue.enqueue(tx, ref, tx.now + watch.debounce_seconds(tx, ref))
 
     def finalizers(self, tx: Tx, resource: AnyResource) -> tuple[str, ...]:
         hook = self._hooks.get(resource.ref.kind, NO_HOOKS).finalizers

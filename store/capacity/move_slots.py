@@ -15,7 +15,7 @@ from rmctl.store.db.tables import move_slots as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import SlotTaken
 
-_related = prepared(
+_in_pool_or_bundle = (
     select(table)
     .where(
         or_(
@@ -25,6 +25,8 @@ _related = prepared(
     )
     .order_by(table.c.since, table.c.uid)
 )
+_related = prepared(_in_pool_or_bundle)
+_waiting = prepared(_in_pool_or_bundle.where(table.c.taken == 0))
 _put = insert(table)
 _upsert = prepared(
     _put.on_conflict_do_update(
@@ -66,9 +68,8 @@ def free(tx: Tx, uid: str) -> None:
     if slot is None:
         return
     tx.write(_remove, {"uid": uid})
-    for other in list_related(tx, slot.pool, slot.project, slot.bundle):
-        if not other.taken:
-            queue.enqueue(tx, other.job)
+    for other in tx.execute(_waiting, {"pool": slot.pool, "project": slot.project, "bundle": slot.bundle}).all():
+        queue.enqueue(tx, _slot_of(other).job)
 
 
 def _row(slot: MoveSlot, *, taken: bool, since: float) -> dict[str, Any]:

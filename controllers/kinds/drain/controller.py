@@ -15,15 +15,33 @@ from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find
 from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
-from rmctl.controllers.runtime.watches import Hooks
+from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
+from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import RESOURCES
 
 POLL_INTERVAL_SECONDS = 2.0
 """Polling interval for target nodes, and for jobs that left without a migration."""
 TERMINATION_TIMEOUT_SECONDS = 600.0
 """Timeout for the `terminating` phase."""
+SMALL_DRAIN_JOBS = 10
+DEBOUNCE_SECONDS_PER_JOB = 0.005
+
+
+def _drain_of_source(tx: Tx, migration: Migration) -> list[Ref]:
+    drain = Ref("drain", migration.status.source_node or "")
+    return [drain] if drain.name and resources.contains(tx, drain) else []
+
+
+def _debounce_seconds(tx: Tx, ref: Ref) -> float:
+    """Every reconcile reads all of the drain's jobs, so following each step of each move would take quadratic time."""
+    drain = RESOURCES.peek(tx, ref)
+    job_count = 0 if drain is None else len(drain.status.jobs)
+    return 0.0 if job_count <= SMALL_DRAIN_JOBS else job_count * DEBOUNCE_SECONDS_PER_JOB
 
 
 class DrainController:
@@ -33,6 +51,7 @@ class DrainController:
     """
 
     kind = "drain"
+    watches = (Watches(Migration, _drain_of_source, on=("status",), debounce_seconds=_debounce_seconds),)
     hooks = Hooks(spec=drains.sync_block)
 
     def observe(self, resource: Drain, reader: FleetReader) -> DrainView:

@@ -54,7 +54,7 @@ def parse_id(text: str) -> InstanceId:
 
 def wanted(uid: str, status: JobStatus) -> str:
     """Return the ID of the job's desired instance."""
-    return str(InstanceId(uid, status.run_generation, status.attempt))
+    return f"{uid}.{status.run_generation}.{status.attempt}"  # a reconcile calls this too often to build an InstanceId
 
 
 class NotStarted(NamedTuple):
