@@ -23,6 +23,7 @@ from rmctl.resources.records.exits import CAUSES, ExitCause
 from rmctl.resources.records.resource_usage import Consumption
 
 OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+SHIM_ERRORS = "shim.err"
 MOUNT_ESCAPE = re.compile(rb"\\([0-7]{3})")
 
 log = structlog.get_logger()
@@ -167,6 +168,11 @@ class InstanceDirectory:
                 os.link(self._file("lock"), self._file(name))  # much cheaper than allocating an inode
             except OSError:
                 touch(self._file(name))
+
+    def open_shim_errors(self) -> int:
+        """Open the file for the shim's standard error. It may share its content with the lock and the markers."""
+        self._touch(SHIM_ERRORS)
+        return os.open(self._file(SHIM_ERRORS), os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
 
     def lock(self) -> int | None:
         """Lock the directory and return the lock's descriptor, or None if a shim or a pending start holds the lock."""

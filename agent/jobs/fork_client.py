@@ -92,6 +92,9 @@ class ServerProcess:
 
     def __init__(self, timeout_seconds: float) -> None:
         self._timeout_seconds = timeout_seconds
+        self._spare_lock = threading.Lock()
+        self._spares: deque[socket.socket] = deque()
+        weakref.finalize(self, _close_all, self._spares)
         self._socket, theirs = _socket_pair(timeout_seconds)
         weakref.finalize(self, self._socket.close)
         with theirs:
@@ -99,16 +102,13 @@ class ServerProcess:
             weakref.finalize(self, os.close, self._errors)
             self.process = subprocess.Popen(
                 (*ISOLATED_PYTHON, CODE, ROOT, TITLE_PADDING),
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=self._errors,
                 env=ENVIRONMENT,
                 start_new_session=True,
             )
         weakref.finalize(self, _kill, self.process)
-        self._spare_lock = threading.Lock()
-        self._spares: deque[socket.socket] = deque()
-        weakref.finalize(self, _close_all, self._spares)
 
     def ensure_spare(self) -> None:
         """Have a shim forked ahead of the next start. That start handles any failure."""

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.agent.errors import AGENT_FAULT
-from rmctl.agent.jobs.directories import InstanceDirectory
+from rmctl.agent.jobs.directories import SHIM_ERRORS, InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient, last_line
 from rmctl.agent.shim.child import SHIM_FAULT
-from rmctl.agent.shim.files import PRIVATE_FILE, encode_json, memory_file
+from rmctl.agent.shim.files import encode_json, memory_file
 from rmctl.agent.shim.fork_server import CWD_FD, LOCK_FD
 from rmctl.agent.shim.processes import shim_failed
 from rmctl.resources.canonical_json import Document
@@ -24,7 +24,6 @@ from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 UMASK = 0o022
 RETURN_TASKS_SECONDS = 2.0
 """A slot returns the tasks of a batch that it has not started after this long, so that other slots can run them."""
-SHIM_ERRORS = "shim.err"
 MAX_RESPONSE_BYTES = 64 * 1024
 REJECTION_CODES = {
     **dict.fromkeys((errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOEXEC), NO_PROGRAM),
@@ -107,7 +106,7 @@ def launch(
 
 
 def _send_request(channel: socket.socket, directory: InstanceDirectory, request: Document, lock: int, cwd: int) -> None:
-    errors = os.open(directory.path / SHIM_ERRORS, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
+    errors = directory.open_shim_errors()
     try:
         stdin = memory_file(encode_json(request))
         try:

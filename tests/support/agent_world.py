@@ -75,6 +75,11 @@ class NotifyingFacts(AgentFacts):
         self._notify()
         return greetings
 
+    def report_all(self, reports: Any) -> Any:
+        results = super().report_all(reports)
+        self._notify()
+        return results
+
     def heartbeats(self, beating: Sequence[str]) -> None:
         if self.full:
             raise Full
