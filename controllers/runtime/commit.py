@@ -82,6 +82,8 @@ def _finalizers(tx: Tx, resource: Resource[Any, Any], decision: Decision, *, ope
 
 
 def _sync_child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> None:
+    if isinstance(change, Apply) and change.owned and not owner.status.observed_generation:
+        resources.assume_missing(tx, change.ref)  # the owner's first reconcile
     existing = resources.find(tx, change.ref)
     match change:
         case Delete():

@@ -77,6 +77,14 @@ class CachedResources:
     def expect_find(self, expected: ReadSet, ref: Ref) -> None:
         expected.add(_by_ref, _parameters(ref))
 
+    def assume_missing(self, tx: Tx, ref: Ref) -> None:
+        """Save the round trip that looks up a resource which almost never exists, and which the caller then inserts.
+
+        If it does exist, the database rejects the insert, and the writer reruns the transaction without assumptions.
+        """
+        if tx.is_pipelining and tx.cache.find(ref) is None:
+            tx.cache.put_missing(ref)
+
     def contains(self, tx: Tx, ref: Ref) -> bool:
         """Return True if the resource exists. Unlike `find`, this does not raise for a corrupt row."""
         return tx.cache.find(ref) is not None or tx.execute(_by_ref, _parameters(ref)).first() is not None
