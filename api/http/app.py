@@ -49,6 +49,7 @@ from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.logs import LogRoutes
 from rmctl.api.http.resources.planning import PlanRoutes
 from rmctl.api.http.resources.records import RecordRoutes
+from rmctl.api.http.resources.tasks import TaskRoutes
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.kind import SourceChanged, Undefined
@@ -99,6 +100,7 @@ def build(services: Services) -> Starlette:
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),
+        *TaskRoutes(services, threads).routes(),
         *UsageRoutes(services, threads).routes(),
         *WebhookRoutes(services, threads).routes(),
         *WorkflowRunRoutes(services, threads).routes(),

@@ -113,6 +113,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         Reach.PATH,
         *action_paths("why"), *action_paths("history"),
         f"{ROOT}/jobs/{{name}}/log", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/log",
+        f"{ROOT}/jobs/{{name}}/tasks", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/tasks",
     ),
     "/ui/{kind}/{name}/{action}": dict.fromkeys(("GET", "POST"), Permission("operator", "act on this", Reach.QUERY)),
     "/ui/runs/{run}/{action}": dict.fromkeys(("GET", "POST"), Permission("admin", "control runs", Reach.FILTERED)),

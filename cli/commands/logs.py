@@ -18,6 +18,7 @@ from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, parse_job_reference
+from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
@@ -36,6 +37,7 @@ MAX_EXEC_SECONDS = 600.0
 MAX_STDIN_BYTES = 1024 * 1024
 OUTPUT_TRUNCATED = "{command} printed more than 512 KiB; the output was truncated"
 OUTPUT_TRUNCATED_HINT = "redirect the output to a file in the job's directory, or reduce it with gzip or tail"
+SLOT_HINT = "showing only the array's latest slot; use --task INDEX or --failed to select tasks"
 RECONNECT_SECONDS = 45.0
 """Added to the command's timeout, since the node may have to reconnect first."""
 
@@ -69,6 +71,12 @@ def logs(
     role: Annotated[
         str | None, typer.Option(metavar="primary|backup", help="role, if JOB does not include it [default: primary]")
     ] = None,
+    task: Annotated[
+        int | None, typer.Option(min=0, metavar="INDEX", help="print the output of this task of an array")
+    ] = None,
+    failed: Annotated[
+        bool, typer.Option("--failed", help="print the output of an array's failed tasks, prefixed with their index")
+    ] = False,
 ) -> int:
     """Print a job's output, with control characters escaped. By default, prints the last 64 KiB."""
     session: Session = context.obj
@@ -83,7 +91,13 @@ def logs(
         raise UsageError(f"{flags[0]} and {flags[1]} cannot be combined")
     if (job is None) == (selector is None):
         raise UsageError("either JOB or -l SELECTOR is required", hint="rmctl logs --help")
+    conflicts = {"-l": selector is not None, "--task": task is not None, "--failed": failed}
+    if len(given := [name for name, is_set in conflicts.items() if is_set]) > 1:
+        raise UsageError(f"{given[0]} and {given[1]} cannot be combined")
+    if failed and follow:
+        raise UsageError("-f and --failed cannot be combined")
     query = {
+        **({"task": str(task)} if task is not None else {}),
         **({"attempt": str(attempt)} if attempt is not None else {}),
         **({"previous": "true"} if previous else {}),
         **({"all": "true"} if everything else {}),
@@ -91,7 +105,20 @@ def logs(
     }
     if job is None:
         return _print_selected(session, selector or "", role, query, tail, follow=follow)
-    return _print_job(session, _find_job(session, job, role), query, tail, _write_log, follow=follow)
+    key = find_job(session, job, role)
+    if failed:
+        return _print_failed_tasks(session, key, query, tail)
+    return _print_job(session, key, query, tail, _write_log, follow=follow)
+
+
+def _print_failed_tasks(session: Session, key: JobKey, query: dict[str, str], tail: int | None) -> int:
+    for page in task_pages(session, Target(JOB, key.wire), "failed"):
+        for task in page["items"]:
+            write = _with_prefix(f"task {task['index']}", _write_log)
+            _print_job(session, key, {**query, "task": str(task["index"])}, tail, write, follow=False)
+    if not page["counts"]["failed"]:
+        print_info(f"job/{key.display_name} has no failed tasks")
+    return 0
 
 
 def _print_selected(
@@ -101,7 +128,7 @@ def _print_selected(
     keys = [key for key in select_jobs(session, selector) if role in (None, key.role)]
     if not follow:
         for key in keys:
-            _print_job(session, key, query, tail, _with_job_prefix(key, _write_log), follow=False)
+            _print_job(session, key, query, tail, _with_prefix(key.display_name, _write_log), follow=False)
         return 0
     if len(keys) > MAX_FOLLOWED:
         raise UsageError(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
@@ -111,7 +138,7 @@ def _print_selected(
         job_session = Session(session.flags)  # each stream needs its own connection
         try:
             with closing(job_session.client):
-                _print_job(job_session, key, query, tail, _with_job_prefix(key, chunks.put), follow=True)
+                _print_job(job_session, key, query, tail, _with_prefix(key.display_name, chunks.put), follow=True)
         except Exception as error:  # noqa: BLE001 (the main thread raises it)
             chunks.put(error)
         else:
@@ -127,12 +154,12 @@ def _print_selected(
     return 0
 
 
-def _with_job_prefix(key: JobKey, write: Write) -> Write:
-    """Wrap `write` so that each line is prefixed with the job's name."""
+def _with_prefix(name: str, write: Write) -> Write:
+    """Wrap `write` so that each line is prefixed with the name of its job or task."""
 
     def write_lines(text: str) -> None:
         if text:
-            write("".join(f"[{key.display_name}] {line}\n" for line in text.removesuffix("\n").split("\n")))
+            write("".join(f"[{name}] {line}\n" for line in text.removesuffix("\n").split("\n")))
 
     return write_lines
 
@@ -158,7 +185,9 @@ def _print_job(
     if tail is not None:
         output_lines = output_lines[len(output_lines) - tail :] if tail < len(output_lines) else output_lines
     write("".join(output_lines))
-    if not text:
+    if "rmctl-log-slot" in headers:
+        print_info(SLOT_HINT)
+    elif not text:
         print_info(f"job/{key.display_name} has no output")
     elif previous or (truncated and tail is None):
         more = _omitted_output_hint(text, headers) if truncated else ""
@@ -192,7 +221,7 @@ def _whole_lines(text: str, *, truncated: bool) -> list[str]:
     return lines[1:] if truncated and len(lines) > 1 else lines
 
 
-def _find_job(session: Session, word: str, role: str | None) -> JobKey:
+def find_job(session: Session, word: str, role: str | None) -> JobKey:
     """Resolve a job reference. A bare bundle name refers to its only job. Raises UsageError if there are several."""
     key = JobKey(*parse_job_reference(word, role))
     if key.job:
@@ -239,7 +268,8 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
         warn(f"{missing.replace(',', ', ')} did not return any output{fallback_note}")
     elif empty:
         period = " in that period" if query.keys() & {"sinceTime", "sinceSeconds"} else ""
-        print_info(f"job/{key.display_name} has no output{period}")
+        task = f"task {query['task']} of " if "task" in query else ""
+        print_info(f"{task}job/{key.display_name} has no output{period}")
     if "rmctl-log-untimed" in headers:
         warn("--since was ignored: the server stores only the tail of this output, without timestamps")
     if "rmctl-log-earlier" in headers:

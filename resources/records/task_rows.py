@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from rmctl.resources.records.exits import ExitCause, exit_status
@@ -12,6 +14,8 @@ MAX_STORED_OUTPUTS = 1000
 """The number of failed tasks per array whose output tail the server retains."""
 TaskState = Literal["pending", "running", "completed", "failed", "retried"]
 """The state of an attempt. Every attempt except a task's latest is `retried`."""
+LISTED_STATES = ("completed", "failed", "running", "pending")
+"""The states of a task, which are those of its latest attempt."""
 SlotState = Literal["placed", "open", "closing", "stopping", "evicting", "killing", "ended"]
 """The state of a slot.
 
@@ -113,3 +117,14 @@ class TaskCounts(NamedTuple):
 
     def pending(self, total: int) -> int:
         return total - self.running - self.completed - self.failed
+
+
+def describe_counts(counts: Mapping[str, int]) -> str:
+    """Return the number of tasks in each state, as in `480 completed, 1 failed, 3 pending`."""
+    return ", ".join(f"{counts[state]} {state}" for state in LISTED_STATES if counts.get(state))
+
+
+def describe_parameters(parameters: Mapping[str, object]) -> str:
+    """Return a task's parameters, as in `lr=2 seed=7`."""
+    texts = (value if isinstance(value, str) else json.dumps(value) for value in parameters.values())
+    return " ".join(f"{name}={text}" for name, text in zip(parameters, texts, strict=True))

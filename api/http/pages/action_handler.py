@@ -94,6 +94,7 @@ def read_target(tx: Tx, ref: Ref) -> Target:
     resource = resources.get(tx, ref)
     owned = [child for child in resources.children(tx, resource.uid) if isinstance(child, Job)]
     stopped = frozenset(job_display_name(job.name) for job in owned if not job.spec.active)
+    arrays = frozenset(job_display_name(job.name) for job in owned if job.spec.tasks is not None)
     if ref.kind == "node":
         jobs = {
             allocation.owner.name
@@ -102,4 +103,4 @@ def read_target(tx: Tx, ref: Ref) -> Target:
         }
     else:
         jobs = {job.name for job in owned}
-    return Target(show(tx, resource), tuple(sorted(map(job_display_name, jobs))), tx.now, stopped)
+    return Target(show(tx, resource), tuple(sorted(map(job_display_name, jobs))), tx.now, stopped, arrays)

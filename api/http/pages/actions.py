@@ -69,6 +69,8 @@ class Target(NamedTuple):
     now: float
     stopped: frozenset[str] = frozenset()
     """The bundle's jobs that are waiting for `rmctl start`."""
+    arrays: frozenset[str] = frozenset()
+    """The bundle's jobs that are arrays."""
 
     @property
     def kind(self) -> str:
@@ -130,9 +132,10 @@ async def _confirm_restart(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _restart_patch(target), dry_run=True)
     if target.kind == "job":
         return Confirmation("The job will be restarted, possibly on another node.", (), warnings)
-    active = [job for job in target.jobs if job not in target.stopped]
+    active = [job for job in target.jobs if job not in target.stopped and job not in target.arrays]
     rows = _job_rows(active, "will be restarted")
     rows += _job_rows(sorted(target.stopped), "will stay stopped until you start it")
+    rows += _job_rows(sorted(target.arrays - target.stopped), "is an array, so its finished tasks will not run again")
     return Confirmation(f"{counted(len(active), 'job', 'jobs')} will be restarted.", rows, warnings)
 
 
@@ -153,6 +156,9 @@ async def _restart(request: Request, target: Target, _form: Form) -> str:
 
 async def _confirm_stop(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"active": False}}, dry_run=True)
+    if target.field("spec", "tasks"):
+        sentence = "The array will start no more tasks until you start it. Its running tasks will finish."
+        return Confirmation(sentence, (), warnings, (Field("now", "Stop and requeue the running tasks", "tick"),))
     sentence = "The job will not restart until you start it. Its current process keeps running until it exits."
     return Confirmation(sentence, (), warnings, (Field("now", "Also stop the process now", "tick"),))
 
@@ -162,11 +168,15 @@ async def _stop(request: Request, target: Target, form: Form) -> str:
     await patch(request, target, {"spec": {"active": False, **restart}})
     keeps_running = not restart and target.field("status", "phase") == "running"
     result = "will keep running until it exits, and will not be restarted" if keeps_running else "is stopped"
+    if keeps_running and target.field("spec", "tasks"):
+        result = "will finish its running tasks, and start no more"
     return f"{target.title} {result}. To undo: `rmctl start {job_display_name(target.name)}`."
 
 
 async def _confirm_stop_now(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _restart_patch(target), dry_run=True)
+    if target.field("spec", "tasks"):
+        return Confirmation("The running tasks will be stopped now, and requeued.", (), warnings)
     return Confirmation("The process will be stopped now. The job will not restart until you start it.", (), warnings)
 
 
@@ -340,7 +350,8 @@ async def _abort(request: Request, target: Target, form: Form) -> str:
 
 def _is_movable(target: Target) -> bool:
     is_running = target.kind == "job" and _is_active(target) and target.field("status", "phase") == "running"
-    return is_running and not target.field("status", "migration") and not target.field("spec", "nodeService")
+    is_pinned = target.field("spec", "nodeService") or target.field("spec", "tasks")
+    return is_running and not target.field("status", "migration") and not is_pinned
 
 
 def _is_abortable(target: Target) -> bool:
@@ -353,7 +364,9 @@ def _is_active(target: Target) -> bool:
 
 
 def _is_restartable(target: Target) -> bool:
-    return target.kind == "bundle" or (target.kind == "job" and _is_active(target))
+    return target.kind == "bundle" or (
+        target.kind == "job" and _is_active(target) and not target.field("spec", "tasks")
+    )
 
 
 def _is_paused(target: Target) -> bool:

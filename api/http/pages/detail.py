@@ -15,6 +15,7 @@ from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
 from rmctl.api.http.pages.parts.entries import Entry, EventRow, NodeCapacityRow, entries, events_of, node_capacities
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
+from rmctl.api.http.pages.parts.tasks import ArrayProgress, array_progress
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
@@ -42,7 +43,9 @@ MAX_EFFECTS = 20
 MAX_CHILDREN = 100
 MAX_CHANGES = 5
 MAX_VALUE_LENGTH = 300
-REPLACED_SECTIONS = frozenset({"conditions", "events", "effects", "children", "capacity", "exits", "output"})
+REPLACED_SECTIONS = frozenset(
+    {"conditions", "events", "effects", "children", "capacity", "exits", "output", "failed-tasks"}
+)
 """IDs of the report sections that the page replaces with a longer or graphical version."""
 
 
@@ -130,6 +133,7 @@ class Detail(NamedTuple):
     devices: tuple[NodeDevice, ...]
     trends: tuple[Trend, ...]
     has_log: bool
+    progress: ArrayProgress | None
 
 
 def detail(
@@ -148,7 +152,8 @@ def detail(
     children = resources.children(tx, resource.uid)
     line, *owned = entries(tx, (resource, *children[:MAX_CHILDREN]))
     ready = conditions.find(resource.status.conditions, "Ready")
-    restarts = resource.status.restarts if presenter.runs_instances else None
+    progress = array_progress(tx, resource, line.href)
+    restarts = resource.status.restarts if presenter.runs_instances and progress is None else None
     return Detail(
         name=presenter.title,
         of=resource.ref.kind,
@@ -161,7 +166,7 @@ def detail(
         owner=_owner(tx, resource),
         facts=_facts(resource, report, [Fact(column.title, column.read(resource)) for column in named]),
         output=last_output(tx, resource.uid),
-        attempts=list_attempts(tx, resource.uid, line.href),
+        attempts=list_attempts(tx, resource.uid, line.href) if progress is None else (),
         changes=_changes(tx, resource),
         owned_title=presenter.children_title,
         owned=tuple(owned),
@@ -178,6 +183,7 @@ def detail(
         devices=list_devices(tx, resource.name) if "devices" in presenter.charts else (),
         trends=_trends(tx, resource.name) if "trends" in presenter.charts else (),
         has_log=presenter.runs_instances,
+        progress=progress,
     )
 
 

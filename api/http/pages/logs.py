@@ -62,6 +62,8 @@ class Log(NamedTuple):
     project: str
     timestamps: bool
     notice: str
+    task: str
+    """The index of the task whose output is shown, or empty."""
 
 
 def find(tx: Tx, ref: Ref) -> JobAttempts:
@@ -81,7 +83,8 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     query = request.query_params
     attempt = "all" if query.get("attempt") == "all" else queries.number(query, "attempt") or 0
     search_text = query.get("q", "")[:MAX_QUERY]
-    attempt_query = {"attempt": str(attempt)} if attempt else {}
+    task_query = _task_query(query)
+    attempt_query = {**task_query, **({"attempt": str(attempt)} if attempt else {})}
     timestamps_query = _timestamps_query(query)
     size = TAIL_BYTES_PER_ATTEMPT if attempt == "all" else TAIL_BYTES
     try:
@@ -100,12 +103,13 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     highlighted = highlight(OutputCleaner().clean(response.content, last=True), search_text, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
     presenter = presenter_of(job.document, now)
+    is_fixed = search_text or attempt or task_query
     return Log(
         job_display_name(ref.name),
         f"{page}{_query(project)}",
         presenter.sentence(),
         presenter.ready.reason,
-        job.attempts,
+        () if task_query else job.attempts,
         attempt,
         search_text,
         only,
@@ -113,11 +117,12 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
         highlighted.text,
         highlighted.matches,
         "rmctl-log-truncated" in response.headers,
-        "" if search_text or attempt else f"{page}/log/text{_query({**project, **timestamps_query, 'follow': '1'})}",
+        "" if is_fixed else f"{page}/log/text{_query({**project, **timestamps_query, 'follow': '1'})}",
         f"{page}/log/text{_query({**project, **attempt_query})}",
         ref.project,
         bool(timestamps_query),
         notice,
+        task_query.get("task", ""),
     )
 
 
@@ -131,8 +136,14 @@ def _notice(headers: Mapping[str, str]) -> str:
 
 
 def _attempt_query(query: Mapping[str, str]) -> dict[str, str]:
-    """Translate the page's `attempt` parameter into API query parameters."""
-    return {"all": "1"} if query.get("attempt") == "all" else {"attempt": query.get("attempt", "")}
+    """Translate the page's `attempt` and `task` parameters into API query parameters."""
+    attempts = {"all": "1"} if query.get("attempt") == "all" else {"attempt": query.get("attempt", "")}
+    return {**attempts, **_task_query(query)}
+
+
+def _task_query(query: Mapping[str, str]) -> dict[str, str]:
+    index = queries.number(query, "task")
+    return {} if index is None else {"task": str(index)}
 
 
 def _timestamps_query(query: Mapping[str, str]) -> dict[str, str]:

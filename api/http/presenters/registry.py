@@ -10,7 +10,9 @@ from pkgutil import iter_modules
 from typing import Any
 
 from rmctl.api.http import presenters
+from rmctl.api.http.presenters.array import ArrayPresenter
 from rmctl.api.http.presenters.base import Presenter
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.resource import Resource
 
 
@@ -28,4 +30,6 @@ def presenter_class(kind: str) -> type[Presenter[Any]]:
 
 
 def present(resource: Resource[Any, Any], now: float) -> Presenter[Any]:
+    if isinstance(resource, Job) and resource.spec.tasks is not None:
+        return ArrayPresenter(resource, now)
     return presenter_class(resource.ref.kind)(resource, now)

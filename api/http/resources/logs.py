@@ -15,15 +15,17 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import keepalive, queries
-from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
+from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, OutputUnavailable, Source, gap
+from rmctl.api.http.resources.task_logs import TaskOutput, find_task_log
+from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.instants import instant, rfc3339
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -63,6 +65,7 @@ class JobLogInfo:
     """The ID of the running instance."""
     tail: LogTail | None
     nodes: tuple[str, ...]
+    is_array: bool = False
 
 
 class LatestInstance(NamedTuple):
@@ -80,6 +83,7 @@ class LogRoutes:
         self._hub = hub
         self._now = services.now
         self._output = NodeOutput(services)
+        self._task_output = TaskOutput(self._output, threads, hub)
 
     def routes(self) -> list[Route]:
         return [
@@ -88,12 +92,11 @@ class LogRoutes:
         ]
 
     async def log(self, request: Request) -> Response:
-        """Serve a job's log. See `read_query` for the query parameters."""
-        key = job_key(request.path_params["name"])
-        name = key.wire if key else request.path_params["name"]
-        ref = Ref("job", name, request.path_params.get("project", DEFAULT_PROJECT))
-        options = read_query(request.query_params, self._now())
+        """Serve a job's log, or with `task` that of one of its tasks. See `read_query` for the other parameters."""
+        ref, options = job_in_path(request), read_query(request.query_params, self._now())
         interval = keepalive.requested_interval(request) if options.follow else None
+        if (index := queries.number(request.query_params, "task")) is not None:
+            return keepalive.stream(await self._task_log(ref, index, options), interval, TEXT, {})
         job_info = await self._threads.read(lambda tx: _find(tx, ref, options.attempt))
         command = ReadOutput(
             "", ref.project, ref.name, job_info.uid, since=options.since, timestamps=options.timestamps
@@ -107,6 +110,7 @@ class LogRoutes:
         if selected or (options.follow and queried_nodes and not missing):
             headers = {
                 **_source_headers(selected, options),
+                **({"Rmctl-Log-Slot": "true"} if job_info.is_array else {}),
                 **({"Rmctl-Log-Missing": ",".join(missing)} if missing else {}),
             }
             if options.attempt is None and options.since and has_earlier(sources, job_info.nodes, options.since):
@@ -125,6 +129,15 @@ class LogRoutes:
         if options.follow:
             return keepalive.stream(self._follow_stored(job_info, text, options), interval, TEXT, headers)
         return Response(text, media_type=TEXT, headers=headers)
+
+    async def _task_log(self, ref: Ref, index: int, options: LogOptions) -> AsyncGenerator[bytes, None]:
+        log = await self._threads.read(lambda tx: find_task_log(tx, ref, index, options.attempt))
+        command = ReadOutput("", ref.project, ref.name, log.uid, since=options.since, timestamps=options.timestamps)
+        command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
+        if options.follow:
+            return self._task_output.follow(log, command, options.gap_mark, POLL_SECONDS)
+        attempts = [(row, _apply_tail_limit(stored, options)) for row, stored in log.attempts]
+        return self._task_output.read(log._replace(attempts=attempts), command, options.gap_mark)
 
     async def _stream(
         self, command: ReadOutput, job_info: JobLogInfo, sources: list[Source], options: LogOptions
@@ -319,7 +332,7 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
     if isinstance(attempt, int):
         tails = tuple(tail for tail in tails if tail.attempt == attempt)
     tail = select_tail(tails, previous=attempt == "previous" and running is not None)
-    return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes)
+    return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes, job.spec.tasks is not None)
 
 
 def _has_ended(tx: Tx, uid: str) -> bool:

@@ -11,6 +11,7 @@ from rmctl.api.http.services import Services
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
+from rmctl.resources.records.task_rows import TaskRow
 
 MAX_CONCURRENT_READS = 16
 READ_TIMEOUT_SECONDS = 10.0
@@ -85,10 +86,16 @@ class OutputReader:
 
     def __init__(self, output: NodeOutput, source: Source, command: ReadOutput, gap_mark: str = "") -> None:
         self.source = source
+        self.has_read = False
+        """True once the node has returned any output."""
         self._output = output
         self._gap_mark = gap_mark
         self._line_open = False
         self._command = replace(command, instance=source.instance)
+
+    def restrict_to(self, task: TaskRow) -> None:
+        """Update the task whose part of a slot's output is read. Its range is known only once it has ended."""
+        self._command = replace(self._command, task=task)
 
     async def to_end(self) -> AsyncGenerator[bytes, None]:
         """Yield chunks up to the current end of the output. The next call resumes there. Raises OutputUnavailable."""
@@ -98,7 +105,7 @@ class OutputReader:
             if response["removed"]:
                 yield gap(response["removed"], self._gap_mark, line_open=self._line_open)
             if response["data"]:
-                self._line_open = not response["data"].endswith(b"\n")
+                self.has_read, self._line_open = True, not response["data"].endswith(b"\n")
                 yield response["data"]
             if response["atEnd"]:
                 return
