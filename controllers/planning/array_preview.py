@@ -1,0 +1,73 @@
+"""Previews what a bundle change would do to an array."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from rmctl.controllers.expansion import needs_new_instance
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.turn import Turn
+from rmctl.controllers.kinds.job.array.placing import avoiding_own_nodes
+from rmctl.controllers.kinds.job.array.view import is_new
+from rmctl.controllers.messages import counted
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
+from rmctl.controllers.provisioner import Provisioner
+from rmctl.placement import Request, claim_for
+from rmctl.placement.usage import demand_of
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS
+from rmctl.resources.records.task_rows import TaskCounts
+
+
+class Outlook(NamedTuple):
+    """The number of tasks that would be left to run, and of those that would stay failed."""
+
+    remaining: int
+    failed: int = 0
+
+
+def outlook(reader: FleetReader, job: Job | None, spec: JobSpec) -> Outlook:
+    assert spec.tasks is not None
+    if job is None or is_new(spec.rerun_at, job.spec.rerun_at):
+        return Outlook(spec.tasks.size)
+    counts: TaskCounts = reader.task_counts(job.uid)
+    failed = 0 if is_new(spec.retried_at, job.spec.retried_at) else counts.failed
+    return Outlook(spec.tasks.size - counts.completed - failed, failed)
+
+
+def spec_warnings(reader: FleetReader, job: Job | None, spec: JobSpec) -> Iterator[str]:
+    """Yield a warning if some tasks have run, or are running, with a spec that the change replaces."""
+    if job is not None and needs_new_instance(job.spec, spec) and not is_new(spec.rerun_at, job.spec.rerun_at):
+        counts = reader.task_counts(job.uid)
+        if started := counts.completed + counts.failed + counts.running:
+            yield f"would not repeat the {counted(started, 'task')} that it has started; only later ones would change"
+
+
+def claim_more_slots(
+    reader: FleetReader,
+    planned: PlannedFleet,
+    provisioner: Provisioner,
+    request: Request,
+    spec: JobSpec,
+    *,
+    name: str,
+    turn: Turn | None,
+    slots: int,
+    remaining: int,
+) -> str:
+    """Claim capacity for the slots that the array would add to `slots`, and say how many it would have in all."""
+    view, pool, demand = planned.view, provisioner.pool, demand_of([request])
+    with view.with_claims([] if turn is None else turn.held_claims()):
+        while slots < min(spec.count or MAX_SLOTS, remaining):
+            slot_request = avoiding_own_nodes(request, view) if spec.exclusive else request
+            _, _, placed, machine = provisioner.assign(slot_request, view, "planned")
+            if placed is None or (turn and turn.exceeded_limit(request, demand, view, inside=placed.reservation)):
+                break
+            if machine is not None:
+                placed = placed._replace(node=planned.add(pool, machine, reader).name)
+                provisioner = provisioner.after(machine)
+                planned.launches[placed.node].add(name)
+            view.put_claim(claim_for(request, placed.node, f"preview/{name}/{slots}", placed.devices, placed.inside))
+            slots += 1
+    return f"{counted(remaining, 'task')} to run, {min(slots, remaining)} at a time"
