@@ -176,7 +176,7 @@ def _track_jobs(resource: Interruption, view: InterruptionView, status: Interrup
         is_here = ref in view.jobs_on_node or (job.uid in view.live_job_uids and not gone)
         if reclaims > before and not is_here:
             lost.add(job_display_name(ref.name))
-        elif job.status.node not in (None, resource.name) and not is_here:
+        elif not is_here and (job.status.node not in (None, resource.name) or (job.spec.tasks and not gone)):
             moved.add(job_display_name(ref.name))
         elif is_here or job.status.phase not in ("dormant", "scheduled", "completed", "dropped"):
             remaining.append(HostedJob(name=ref.name, project=ref.project, reclaims=before))

@@ -17,7 +17,6 @@ from rmctl.placement import Request, claim_for
 from rmctl.placement.usage import demand_of
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS
-from rmctl.resources.records.task_rows import TaskCounts
 
 
 class Outlook(NamedTuple):
@@ -31,7 +30,7 @@ def outlook(reader: FleetReader, job: Job | None, spec: JobSpec) -> Outlook:
     assert spec.tasks is not None
     if job is None or is_new(spec.rerun_at, job.spec.rerun_at):
         return Outlook(spec.tasks.size)
-    counts: TaskCounts = reader.task_counts(job.uid)
+    counts = reader.task_counts(job.uid)
     failed = 0 if is_new(spec.retried_at, job.spec.retried_at) else counts.failed
     return Outlook(spec.tasks.size - counts.completed - failed, failed)
 

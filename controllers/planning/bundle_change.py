@@ -97,7 +97,7 @@ def keeps_running(node: str) -> str:
 def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) -> Iterator[str]:
     """Yield warnings if the change would leave the job's entry without ready jobs, or if its update would wait."""
     job = change.jobs.get(desired.key.wire)
-    if job is None:
+    if job is None or job.spec.tasks is not None:
         return
     remaining_names = {expected.key.wire for expected in change.expected}
     remaining = [other for name, other in change.jobs.items() if name in remaining_names]

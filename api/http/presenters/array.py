@@ -9,12 +9,13 @@ from rmctl.api.http.presenters import permits
 from rmctl.api.http.presenters.base import Findings, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import OUTPUT_LINES, JobPresenter, launch_sections, next_steps
 from rmctl.api.http.presenters.report import Fact, Link, Section, truncated
+from rmctl.controllers.messages import counted
 from rmctl.controllers.task_ledger import retry_limit
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.records.progress import QUEUED
 from rmctl.resources.records.task_rows import TaskRow, describe_counts, describe_parameters
-from rmctl.controllers.messages import counted
 from rmctl.store import tasks
 from rmctl.store.db.transaction import Tx
 
@@ -65,6 +66,8 @@ class ArrayPresenter(JobPresenter):
             *launch_sections(tx, job),
             *_failure_sections(tx, job, failed),
         ]
+        if plan is not None and plan.position and self.ready.reason == QUEUED:
+            return Findings(sections, ("rmctl top projects",), f"{self.title} is queued: {plan.position}.")
         if plan is not None and plan.command and self.ready.reason == "NoFit":
             return Findings(sections, (plan.command,))
         return Findings(sections, permits.next_steps(tx, job) or self._next_steps(tx, failed))
@@ -110,4 +113,6 @@ def _failure_sections(tx: Tx, job: Job, failed: list[TaskRow]) -> Iterator[Secti
     more = [f"and {omitted} more: rmctl tasks {job_display_name(job.name)} --failed"] if omitted else []
     yield Section("failed-tasks", "Failed tasks", (*(failure_cells(job, row) for row in failed), *more))
     lines = (tasks.find_output(tx, job.uid, failed[0]) or b"").decode("utf-8", "replace").splitlines()
-    yield Section("task-output", f"Last output from task {failed[0].task}", tuple(lines[-OUTPUT_LINES:]), is_output=True)
+    yield Section(
+        "task-output", f"Last output from task {failed[0].task}", tuple(lines[-OUTPUT_LINES:]), is_output=True
+    )

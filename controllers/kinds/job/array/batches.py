@@ -82,8 +82,7 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
 
 
 def _must_close(array: ArrayState, slot: Slot) -> bool:
-    node = array.view.job.fleet.node(slot.node)
-    return not array.may_assign or slot.version != array.version or node is None or bool(node.no_schedule)
+    return not array.may_assign or slot.version != array.version or slot.instance in array.view.yielding
 
 
 def _batch_size(slot: Slot, fair_share: int) -> int:

@@ -116,7 +116,7 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         builder, ready = _starting(array, builder)
     else:
         phase, ready = "stopping", condition("Ready", False, "Stopping", "is stopping its slots")
-    builder = builder.with_status(phase=phase, ever_ran=builder.status.ever_ran or bool(running))
+    builder = builder.with_status(phase=phase, queue=None, ever_ran=builder.status.ever_ran or bool(running))
     return builder.report(ready, placed_on="has slots", cite=builder.cite)
 
 

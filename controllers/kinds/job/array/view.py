@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.slot_order import Allowance
 from rmctl.controllers.kinds.job import view as job_view
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_tasks import TaskProgress
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
@@ -39,22 +40,31 @@ class ArrayView:
     """The first of the pending tasks that have a row. They are assigned before any new task."""
     failed: Sequence[TaskRow]
     """The first of the failed tasks. Read only after `rmctl restart --failed`."""
+    yielding: frozenset[str]
+    """The idle slots that must give up their capacity, by instance ID."""
+    allowance: Allowance
+    """How many slots the backlog's order and the project's limits let this reconcile add."""
 
 
 def observe(job: Job, reader: FleetReader) -> ArrayView:
     view, counts, slots = job_view.observe(job, reader), reader.task_counts(job.uid), reader.task_slots(job.uid)
-    idle = sum(not slot.attempts for slot in slots)
-    wanted_rows = min(counts.requeued, MAX_SLOTS_PER_RECONCILE + idle * MAX_BATCH_TASKS, MAX_ROWS_PER_RECONCILE)
+    allocations = {allocation.id: allocation for allocation in view.allocations}
+    idle = [slot for slot in slots if not slot.attempts]
+    refillable = [allocations.get(slot.instance) for slot in idle if slot.state == "open"]
+    room = min((job.spec.count or MAX_SLOTS) - len(slots), MAX_SLOTS_PER_RECONCILE)
+    wanted_rows = min(counts.requeued, MAX_SLOTS_PER_RECONCILE + len(idle) * MAX_BATCH_TASKS, MAX_ROWS_PER_RECONCILE)
     retries = counts.failed and is_new(job.spec.retried_at, (job.status.tasks or NO_PROGRESS).retried_at)
     return ArrayView(
         job=changed(view, allocations=(), instances=(), effects={}),
         counts=counts,
         slots=slots,
-        allocations={allocation.id: allocation for allocation in view.allocations},
+        allocations=allocations,
         instances=view.instances,
         effects=tuple(view.effects.values()),
         requeued=reader.tasks(job.uid, "pending", wanted_rows) if wanted_rows else (),
         failed=reader.tasks(job.uid, "failed", MAX_ROWS_PER_RECONCILE) if retries else (),
+        yielding=reader.yielding_slots(job, list(filter(None, refillable))) if refillable else frozenset(),
+        allowance=reader.slot_allowance(job, room) if room > 0 else Allowance(0),
     )
 
 
