@@ -172,9 +172,11 @@ def interruptions(
 def restarts(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
     """Return True if applying the desired spec terminates the current instance.
 
-    An active cron run is never terminated, and finishes with its original spec. `run` is the instance's run
+    An active cron run or task is never terminated, and finishes with its original spec. `run` is the instance's run
     fingerprint, which differs from that of the current spec while the spec's image is being pulled.
     """
+    if current.tasks is not None:
+        return False
     return needs_new_instance(current, desired, run) and not (current.is_cron and desired.is_cron)
 
 

@@ -405,6 +405,9 @@ def _placement_cells(placement: Item) -> tuple[str, str, str]:
     tier = f"tier {placement['tier']}" if placement.get("tier") else ""
     if placement.get("runTimes"):
         return (job, "cron job", str(placement.get("sentence") or ""))
+    if placement.get("tasks"):
+        is_running, first = placement.get("answer") == "runs", placement.get("node") or placement.get("machine")
+        return (job, "running" if is_running else f"→ {first}", str(placement["tasks"]))
     if placement.get("answer") == "runs":
         outcome = f"unchanged; {placement.get('sentence')}" if placement.get("reloads") else "unchanged"
         return (job, f"on {placement.get('node')}", outcome)

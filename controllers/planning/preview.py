@@ -13,8 +13,10 @@ from rmctl.controllers.kinds.bundle.status import has_failed
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.messages import missing_pool
+from rmctl.controllers.launch_limits import unbounded_array_tiers
+from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_requests import SiblingSpec, request_for
+from rmctl.controllers.planning import array_preview
 from rmctl.controllers.planning.bundle_change import (
     BundleChange,
     change_warnings,
@@ -104,6 +106,8 @@ class Preview:
     """The changed files, if the job would keep running and be signalled to reload them."""
     waits_for: str = ""
     """The job's `after` dependencies, if it would have to wait for them."""
+    tasks: str = ""
+    """For an array, how many tasks it would run, and how many of them concurrently."""
     warnings: tuple[str, ...] = ()
     """Warnings that the change would disrupt the job, or would be delayed. Each is worded to follow the job's name."""
 
@@ -173,7 +177,7 @@ def preview(
 
     def place(desired: ExpectedJob) -> Preview:
         with planned.view.without(claims_of(ended_entries(bundle, desired), bundle.project, planned.view)):
-            result = _placed(reader, bundle, desired, change, planned, traced=traced)
+            result = _preview_job(reader, bundle, desired, change, planned, traced=traced)
         job = change.jobs.get(desired.key.wire)
         may_wait = job is None or change.restarts(desired) or awaits_dependencies(job)
         return replace(result, waits_for=describe_wait(desired.spec)) if desired.spec.after and may_wait else result
@@ -205,6 +209,46 @@ def _active(change: BundleChange, desired: ExpectedJob) -> bool:
     return desired.spec.active if job is None else job.spec.active
 
 
+def _preview_job(
+    reader: FleetReader,
+    bundle: Bundle,
+    desired: ExpectedJob,
+    change: BundleChange,
+    planned: PlannedFleet,
+    *,
+    traced: bool,
+) -> Preview:
+    """Preview one job. An array's first slot is placed like a plain job, and its further slots after that."""
+    spec, name, job = desired.spec, desired.key.display_name, change.jobs.get(desired.key.wire)
+    pool = None if spec.tasks is None else reader.by_name(Pool, spec.pool)
+    if pool is None:
+        return _placed(reader, bundle, desired, change, planned, traced=traced)
+    remaining, failed = array_preview.outlook(reader, job, spec)
+    warnings = tuple(array_preview.spec_warnings(reader, job, spec))
+    if not remaining:
+        retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
+        sentence, answer = (retry, "dropped") if failed else ("has completed", "completed")
+        return Preview(name, None, None, sentence, answer, warnings=warnings)
+    if nodes := [claim.node for claim in reader.allocations(uid=job.uid)] if job is not None else []:
+        first = Preview(name, min(nodes), None, "is running its tasks", "runs")
+    else:
+        first = _placed(reader, bundle, desired, change, planned, traced=traced)
+    if first.node is None and first.machine is None:
+        return replace(first, warnings=warnings)
+    ref = Ref("job", desired.key.wire, bundle.project)
+    request = request_for(ref, spec, _siblings(bundle, desired, change), planned.view, now=reader.now)
+    provisioner, turn = _provisioner(pool, None, spec, planned, reader), job_turn(reader, planned, pool, ref, spec, job)
+    tasks = array_preview.claim_more_slots(
+        reader, planned, provisioner, request, spec, name=name, turn=turn, slots=len(nodes) or 1, remaining=remaining
+    )
+    return replace(first, tasks=tasks, warnings=warnings)
+
+
+def _siblings(bundle: Bundle, desired: ExpectedJob, change: BundleChange) -> list[SiblingSpec]:
+    others = (other for other in change.expected if other.key != desired.key)
+    return [SiblingSpec(Ref("job", other.key.wire, bundle.project), other.spec) for other in others]
+
+
 def _placed(
     reader: FleetReader,
     bundle: Bundle,
@@ -220,14 +264,9 @@ def _placed(
     pool = reader.by_name(Pool, desired.spec.pool)
     if pool is None:
         return Preview(name, None, None, missing_pool(desired.spec.pool, "bundle"))
-    others = [
-        SiblingSpec(Ref("job", other.key.wire, bundle.project), other.spec)
-        for other in change.expected
-        if other.key != desired.key
-    ]
-    job = change.jobs.get(desired.key.wire)
-    changed = change.restarts(desired)
-    provisioner = _provisioner(pool, None if changed else job, planned, reader)
+    others, job = _siblings(bundle, desired, change), change.jobs.get(desired.key.wire)
+    changed = change.restarts(desired) or desired.spec.tasks is not None
+    provisioner = _provisioner(pool, None if changed else job, desired.spec, planned, reader)
     policy = provisioner.policy
     allocated = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
     if job is not None and changed:
@@ -309,12 +348,14 @@ def _placed(
             )
 
 
-def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: FleetReader) -> Provisioner:
+def _provisioner(pool: Pool, job: Job | None, spec: JobSpec, planned: PlannedFleet, reader: FleetReader) -> Provisioner:
     """Return the pool's provisioner, which takes the job's earlier launch attempts into account.
 
     Pass None for a new or changed job, because earlier attempts do not apply to it.
     """
     provisioner = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader))
+    if spec.tasks is not None and spec.count is None:
+        return replace(provisioner, closed=unbounded_array_tiers(pool))
     return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)
 
 

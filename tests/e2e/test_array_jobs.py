@@ -85,7 +85,7 @@ def test_a_million_tasks_are_one_job_with_a_row_and_an_allocation_per_slot(lab: 
     assert job["status"]["tasks"]["slots"] == 2
     assert until(lambda: lab.rmctl("logs huge --task 1").out) == "started 1\n"
     lab.rmctl("delete bundle/huge")
-    lab.rmctl("audit")
+    lab.rmctl("audit capacity")
 
 
 def test_restart_failed_runs_only_the_failed_task_with_the_corrected_spec(lab: Lab, tmp_path: Path) -> None:
@@ -133,4 +133,4 @@ def test_every_task_runs_once_although_the_server_and_the_agents_are_killed(lab:
     lab.rmctl("wait bundle/many --for=completed")
     assert sorted(map(int, lines(starts))) == list(range(2000))
     lab.rmctl("delete bundle/many")
-    lab.rmctl("audit")
+    lab.rmctl("audit capacity")

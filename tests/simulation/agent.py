@@ -15,8 +15,10 @@ from rmctl.controllers.providers.agent_commands import (
     Command,
     Handover,
     PullImage,
+    RunTasks,
     StartJob,
     StartPrepared,
+    StartSlots,
     StopJob,
     WriteFiles,
 )
@@ -31,6 +33,8 @@ from rmctl.resources.records.effect import (
     Deferred,
     Rejected,
 )
+from rmctl.resources.records.task_report import SlotProgress
+from tests.simulation import slots
 from tests.simulation.environment import Simulated
 from tests.simulation.images import MISSING_IMAGE
 from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
@@ -85,6 +89,7 @@ class SimAgent:
         self._started += 1
         self.environment = Simulated(self.world.scheduler, self.name + "'" * (self._started > 1))
         self._results: list[Result] = []
+        self._progress: list[SlotProgress] = []
         self._in_flight = 0
         self._wakeup = self.world.scheduler.signal()
         self._up = True
@@ -150,6 +155,15 @@ class SimAgent:
         if self._up:
             self._report(process.facts)
 
+    def report_progress(self, progress: SlotProgress) -> None:
+        """Send a finished batch's results. If they are lost, the next Hello repeats them."""
+        self._progress.append(progress)
+        self._wakeup.set()
+
+    def _progress_of(self, facts: Instance) -> SlotProgress | None:
+        process = self.machine.processes.get(facts.id)
+        return None if process is None or process.slot is None else process.slot.progress
+
     def _report(self, facts: Instance) -> None:
         self._last += 1
         self._reports[self._last] = facts
@@ -189,11 +203,13 @@ class SimAgent:
             join_token=self.token,
             report_seq=self._last,
             uptime=1 + self.world.scheduler.monotonic,
+            progress={facts.id: progress for facts in instances if (progress := self._progress_of(facts))},
         )
 
     def _serve_stream(self, session: Session) -> bool:
         """Serve the stream until it ends, and return whether the server sent a welcome."""
         scheduler, down = self.world.scheduler, session.down
+        self._progress.clear()
         hello = self._hello()
         beats = Heartbeats(scheduler.monotonic)
         session.send_up(hello)
@@ -245,6 +261,10 @@ class SimAgent:
                 self.world.watcher.sent(command)
                 self._in_flight += 1
                 self.environment.spawn(f"obey-{command.effect[-9:]}", lambda: self._execute(session, command))
+            case StartSlots() | RunTasks() as command:
+                self.world.watcher.sent(command)
+                self._in_flight += 1
+                self.environment.spawn(f"slots-{command.effect[-9:]}", lambda: self._command_slots(session, command))
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
                 self._results.append(Result(pull.effect, self.machine.images.pull(pull.image, always=pull.always)))
@@ -255,12 +275,13 @@ class SimAgent:
     def _send_reports(self, session: Session, last_sent: int) -> int:
         """Send reports before the results that depend on them, and return the number of the last report sent."""
         results, self._results = self._results, []
+        progress, self._progress = self._progress, []
         for number, facts in list(self._reports.items()):
             if number > last_sent:
                 last_sent = number
-                session.send_up((number, facts))
-        for result in results:
-            session.send_up(result)
+                session.send_up((number, facts, None if facts.alive else self._progress_of(facts)))
+        for message in (*progress, *results):
+            session.send_up(message)
         return last_sent
 
     def _renew(self, beats: Heartbeats, seq: int, welcome: Welcomed) -> None:
@@ -294,6 +315,20 @@ class SimAgent:
             self.world.watcher.moves.ended.add(command.instance)
         if self.session is session:
             self._results.append(Result(command.effect, result))
+        self._in_flight -= 1
+        self._wakeup.set()
+
+    def _command_slots(self, session: Session, command: StartSlots | RunTasks) -> None:
+        """Slots and batches are numbered, so their commands need no journal."""
+        fault = self.world.command_fault()
+        if fault in ("slow disk", "slow start"):
+            self._delay()
+        if fault != "torn before" and (self.session is session or isinstance(command, RunTasks)):
+            slots.obey(self, command, self._stopped)
+        if fault in ("torn before", "torn after"):
+            session.reset()
+        elif self.session is session:
+            self._results.append(Result(command.effect, Applied(command.effect)))
         self._in_flight -= 1
         self._wakeup.set()
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from tests.simulation import blob_features, features, gang_features, time_limit_features
+from tests.simulation import array_features, blob_features, features, gang_features, time_limit_features
 
 MODULES = (
     features,
     time_limit_features,
     blob_features,
+    array_features,
     gang_features,
 )
 """Each has `TRAITS` and `ACTIONS`, as described in features.py. A trait may require the traits of earlier modules."""

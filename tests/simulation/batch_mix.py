@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.simulation import batch_features
+from tests.simulation.array_laws import ArrayLaws
 from tests.simulation.blob_laws import BlobLaws
 from tests.simulation.dependency_laws import DependencyLaws
 from tests.simulation.gang_laws import GangLaws
@@ -15,6 +16,7 @@ LAWS: tuple[type[Laws], ...] = (
     DependencyLaws,
     GangLaws,
     BlobLaws,
+    ArrayLaws,
 )  # fmt: skip
 
 

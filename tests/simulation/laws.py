@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.store.db.transaction import Tx
 
 if TYPE_CHECKING:
     from tests.simulation.agent import SimAgent
+    from tests.simulation.machine import Process
     from tests.simulation.world import World
 
 
@@ -28,6 +30,12 @@ class Laws:
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         """Called just before a process starts."""
+
+    def task_starting(self, slot: Process, task: Task) -> None:
+        """Called just before a slot starts a task."""
+
+    def task_ended(self, slot: Process, result: TaskResult) -> None:
+        """Called when a task has ended, whether or not the server will learn of it."""
 
     def explains(self, job: Job) -> bool:
         """Return True if the job may stay in its current state forever, although the final checks would object."""

@@ -16,6 +16,7 @@ from tests.simulation.images import MISSING_IMAGE, ImageCache
 from tests.simulation.output import Output
 
 if TYPE_CHECKING:
+    from tests.simulation.slots import SimSlot
     from tests.simulation.world import World
 
 READY_SECONDS = 1.0
@@ -56,6 +57,7 @@ class Process:
     exit_acknowledged: bool = False
     """Whether the server has acknowledged its exit."""
     image_digest: str | None = None
+    slot: SimSlot | None = None
     output: Output = field(init=False)
 
     @property
@@ -137,6 +139,12 @@ class Machine:
         if process.pending_stop_seconds is not None:
             self.stop_gracefully(process, process.pending_stop_seconds, "stopped")
 
+    def fork_slot(self, process: Process, pid: int) -> None:
+        process.began = self._clock.monotonic
+        self.become(process, state="running", pid=pid, started_at=self.now())
+        if process.fenced:
+            self._watch_fence(process)
+
     def _enforce_time_limit(self, process: Process) -> None:
         """The process takes its whole grace period to exit."""
         if process.facts.state != "stopping":
@@ -170,6 +178,8 @@ class Machine:
 
     def end(self, process: Process, cause: ExitCause, *, code: int | None = None, signal: int | None = None) -> None:
         if process.alive:
+            if process.slot is not None:
+                process.slot.ended(cause)
             ran_seconds = self._clock.monotonic - process.began
             self.world.watcher.moves.ended.add(process.facts.id)
             status = {"code": code, "signal": signal, "cause": cause, "reason": REASONS.get(cause, "")}

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.agents.messages import Hello, parse_notice
-from rmctl.api.agents.reports import Welcomed
+from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
 from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
@@ -17,6 +17,7 @@ from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.records.effect import ApplyResult
+from rmctl.resources.records.task_report import SlotProgress
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import StoreError
 from rmctl.store.specs import texts
@@ -190,14 +191,21 @@ class SimServer:
                 return None
         return end.messages.popleft()
 
+    def _store(self, report: Report | SlotUpdate) -> object:
+        (result,) = self.facts.report_all([report])
+        if isinstance(result, Exception):
+            raise result
+        return result
+
     def _dispatch(self, message: object, name: str, session: Session) -> None:
         match message:
             case Beat():
                 self.facts.heartbeats((name,))
                 session.send_down(message)
-            case (int(seq), instance):
-                now = self.environment.now()
-                end = self.facts.report(name, seq, capped(instance, now))
+            case SlotProgress():
+                self._store(SlotUpdate(name, message))
+            case (int(seq), instance, progress):
+                end = self._store(Report(name, seq, capped(instance, self.environment.now()), progress))
                 session.send_down(Ack(seq))
                 if end is not None:
                     session.deliver(end)

@@ -201,7 +201,8 @@ class Watcher:
 
     def _check_completion(self, before: Job | None, job: Job) -> None:
         """`completed` implies `exited` with code 0, both in the status and on the machine."""
-        if job.status.phase != "completed" or (before is not None and before.status.phase == "completed"):
+        was_completed = before is not None and before.status.phase == "completed"
+        if job.status.phase != "completed" or was_completed or job.spec.tasks is not None:
             return
         last = job.status.last_exit
         reported = None if last is None else (last.cause, last.code)
@@ -354,7 +355,8 @@ class Watcher:
             used = 0
             for process in node.machine.alive():
                 used += process.command.capacity_milli
-                by_job.setdefault(process.facts.uid, []).append(node)
+                if process.slot is None:
+                    by_job.setdefault(process.facts.uid, []).append(node)
                 if process.facts.id not in self.allocations and node.connected_at is not None:
                     suspects["unclaimed instance", process.facts.id] = now
             if used > node.inventory.capacity_milli:

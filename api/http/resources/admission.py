@@ -152,6 +152,8 @@ def _preview_document(preview: Preview) -> Document:
         document["pulls"] = preview.pulls
     if preview.waits_for:
         document["waitsFor"] = preview.waits_for
+    if preview.tasks:
+        document["tasks"] = preview.tasks
     if preview.reloads:
         document["reloads"] = list(preview.reloads)
     if preview.would_fit:

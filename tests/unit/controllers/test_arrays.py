@@ -265,6 +265,34 @@ def test_a_node_cannot_report_results_for_another_nodes_slot(fleet: ArrayFleet) 
     assert fleet.results() == [RUNNING]
 
 
+def test_a_slot_yields_to_a_job_with_a_higher_priority_between_tasks(fleet: ArrayFleet) -> None:
+    fleet.hold_tasks()
+    fleet.submit(9)
+    fleet.apply("bundle/urgent", a_bundle(priority=1))
+    assert fleet.get("job/urgent/primary/web").status.phase == "pending"
+    fleet.finish(0)
+    assert (fleet.get("job/urgent/primary/web").status.phase, fleet.results()) == ("running", [DONE, RUNNING])
+    fleet.delete("bundle/urgent")
+    assert fleet.slot_nodes() == ["a", "a"]
+
+
+def test_slots_follow_the_limit_of_their_project(fleet: ArrayFleet) -> None:
+    def limit(vcpu: int) -> None:
+        fleet.apply("pool/local", {"queue": {"projects": {"*": {"limits": {"vcpu": vcpu}}}}})
+
+    fleet.hold_tasks()
+    limit(1)
+    fleet.submit(9)
+    assert fleet.results() == [RUNNING]
+    limit(2)
+    assert fleet.results() == [RUNNING, RUNNING]
+    limit(1)
+    fleet.finish(0)
+    assert (fleet.results(), fleet.get(ARRAY).status.queue) == ([DONE, RUNNING], None)
+    fleet.finish(1)
+    assert (fleet.results()[:3], fleet.slot_nodes()) == ([DONE, DONE, RUNNING], ["a"])
+
+
 def test_a_drain_waits_for_the_running_tasks_and_moves_the_rest(fleet: ArrayFleet) -> None:
     fleet.hold_tasks()
     fleet.submit(2, count=1)

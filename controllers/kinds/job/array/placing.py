@@ -6,12 +6,13 @@ from contextlib import ExitStack
 
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
 from rmctl.controllers.fleet.view import claim_of, node_of
-from rmctl.controllers.kinds.job import after, launches, placement
+from rmctl.controllers.kinds.job import after, launches, placement, queueing
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.placer import claim_for, placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION
+from rmctl.placement import FleetView, Request
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.task_rows import Slot, slot_instance
 from rmctl.resources.values import changed
@@ -36,13 +37,15 @@ def place_slots(array: ArrayState) -> None:
         _place_first(array)
         if len(slots) == before:
             return
-    limit = min(wanted, MAX_SLOTS_PER_RECONCILE)
+    allowance = array.view.allowance
     if array.needs_slots and not array.builder.facts.conflicts:
-        _place_more(array, limit - (len(slots) - before))
+        _place_more(array, min(wanted, allowance.slots) - (len(slots) - before))
     added = len(slots) - before
     array.needs_slots = array.needs_slots and added < wanted
     if array.needs_slots:
-        has_more = added == limit or array.builder.facts.conflicts
+        if allowance.outranked and added >= allowance.slots:
+            array.builder = array.builder.adding(changes=(AwaitOffer(array.job.spec.pool),))
+        has_more = added == MAX_SLOTS_PER_RECONCILE or array.builder.facts.conflicts
         array.requeue(0.0 if has_more else placement.retry_seconds(array.view.job.waiting_jobs))
     array.builder = array.builder.requeue_at(_backoff_end(array))
 
@@ -83,6 +86,7 @@ def _place_more(array: ArrayState, limit: int) -> None:
     machines = [change for change in builder.changes if isinstance(change, AddNode)]
     launched = len(machines)
     with ExitStack() as tentative:
+        tentative.enter_context(queueing.holding(builder, view.fleet))
         for change in machines:
             tentative.enter_context(view.fleet.with_node(node_of(change.machine)))
             provisioner = provisioner.after(change.machine)
@@ -90,18 +94,13 @@ def _place_more(array: ArrayState, limit: int) -> None:
             _hold(builder, allocation, tentative)
         request = placement_request(job, builder.status, view, view.fleet, builder.facts.excluded, now=builder.now)
         for _ in range(limit):
-            if job.spec.exclusive:
-                occupied = dict.fromkeys(view.fleet.nodes_of(request.owner), HAS_SLOT)
-                chances = request.second_chance - occupied.keys()
-                request = changed(request, excluded={**request.excluded, **occupied}, second_chance=chances)
+            request = avoiding_own_nodes(request, view.fleet) if job.spec.exclusive else request
             number = array.ledger.counts.last_slot + 1
             identity, seed = launches.identity(builder, number), builder.facts.seed + number
             _, _, placed, machine = provisioner.assign(request, view.fleet, identity, seed=seed)
             if placed is None:
                 break
-            if view.outranked:
-                builder = builder.adding(changes=(AwaitOffer(job.spec.pool),))
-                break
+
             if machine is not None:
                 machines.append(AddNode(machine))
                 tentative.enter_context(view.fleet.with_node(node_of(machine)))
@@ -112,6 +111,13 @@ def _place_more(array: ArrayState, limit: int) -> None:
             _add_slot(array, allocation)
     array.builder = builder.adding(changes=machines[launched:], claims=claims)
     array.builder = array.builder.with_status(next_start_at=None, **NO_EXCLUSION)
+
+
+def avoiding_own_nodes(request: Request, fleet: FleetView) -> Request:
+    """Exclude the nodes that already have a slot, because the placer lets an exclusive job share with itself."""
+    occupied = dict.fromkeys(fleet.nodes_of(request.owner), HAS_SLOT)
+    chances = request.second_chance - occupied.keys()
+    return changed(request, excluded={**request.excluded, **occupied}, second_chance=chances)
 
 
 def _hold(builder: DecisionBuilder, allocation: Allocation, tentative: ExitStack) -> None:
