@@ -28,9 +28,7 @@ def tasks(
     context: typer.Context,
     job: Annotated[str, typer.Argument(metavar="JOB", help="BUNDLE/JOB, or BUNDLE if it has one job")],
     failed: Annotated[bool, typer.Option("--failed", help="same as --state failed")] = False,
-    state: Annotated[
-        str, typer.Option(metavar="|".join(LISTED_STATES), help="list only the tasks in this state")
-    ] = "",
+    state: Annotated[str, typer.Option(metavar="|".join(LISTED_STATES), help="list only the tasks in this state")] = "",
     limit: Annotated[
         int | None,
         typer.Option(min=0, metavar="N", help="maximum number of tasks; 0 for all [default: 100, or all with -o]"),
