@@ -336,6 +336,7 @@ def finalize(tx: Tx, resource: AnyResource, status: Status | Unchanged | None) -
     if _has_dependents(tx, resource):
         return False
     final = with_texts(changed(resource, status=_stamped(tx, resource, status), finalizers=()))
+    generations.record_readiness(tx, resource, final)
     tx.watches.written(tx, "status", final, resource)
     tx.notify(ResourceWritten(final, resource))
     _remove(tx, final)

@@ -9,9 +9,11 @@ from typing import Any
 
 from rmctl.api.agents.batching import SharedWrites
 from rmctl.store.db.transaction import Tx
-from rmctl.store.db.writer import MAX_BATCH
+from rmctl.store.queue import BULK_AFTER
 
 Write = Callable[[Tx], Any]
+MAX_GROUP_SIZE = BULK_AFTER
+"""A larger group of single writes would count as a large apply."""
 LINGER_MIN_CLIENTS = 4
 LINGER_SECONDS_PER_CLIENT = 0.004
 """Enough for the event loop to send a response and read the client's next request."""
@@ -26,7 +28,7 @@ class WriteGroups(SharedWrites[Write, Any]):
     """
 
     def __init__(self, write_all: Callable[[list[Write]], Awaitable[Sequence[Any]]]) -> None:
-        super().__init__(write_all, MAX_BATCH)
+        super().__init__(write_all, MAX_GROUP_SIZE)
         self._task: asyncio.Task[None] | None = None
         self._clients = 0
         self._gathered = asyncio.Event()
@@ -41,7 +43,7 @@ class WriteGroups(SharedWrites[Write, Any]):
 
     async def _resolve(self, batch: list[tuple[Write, asyncio.Future[Any]]]) -> None:
         await super()._resolve(batch)
-        self._clients = min(len(batch) + len(self._pending), MAX_BATCH)
+        self._clients = min(len(batch) + len(self._pending), MAX_GROUP_SIZE)
         if self._clients >= LINGER_MIN_CLIENTS and len(self._pending) < self._clients:
             self._gathered.clear()
             with suppress(TimeoutError):

@@ -18,6 +18,7 @@ from benchmarks.one_thread import SingleThreadedServer
 from rmctl.api.agents.instances import START_RESULT_WAIT_SECONDS
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
+from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import changes, nodes, queue, resources
@@ -78,6 +79,18 @@ def test_a_deletion_costs_four_reconciles_and_few_statements(server: SingleThrea
     }
     assert len(statements) / JOBS < 32
     assert not any(sql.startswith("SAVEPOINT") for sql, _ in statements)
+
+
+def test_a_bundle_that_is_being_deleted_still_reports_what_blocks_its_job(server: SingleThreadedServer) -> None:
+    bundle = Ref("bundle", "b0", "default")
+    server.wait(1.0)
+    server.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, bundle)))
+    server.wait(1.0)
+    server.clock.time += Disconnect().silent_seconds
+    server.facts.disconnected("node-0")
+    with server.store.read() as tx:
+        (ready,) = resources.get(tx, bundle).status.conditions
+    assert "1 job left to stop; b0/primary/j stopping on node-0, which is not responding" in ready.message
 
 
 def test_hot_paths_use_only_prepared_statements(server: SingleThreadedServer) -> None:

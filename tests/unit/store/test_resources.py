@@ -16,6 +16,7 @@ from rmctl.resources.records.event import Event
 from rmctl.store import changes, effects, events, queue, resources
 from rmctl.store.db.tables import resources as table
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict, Corrupt, NotFound, ReadOnly, TooLarge
+from rmctl.store.specs import generations
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import FakeClock
@@ -221,6 +222,41 @@ def test_finalizers_cannot_be_added_during_a_deletion(store: Store) -> None:
     deleting = store.write(lambda tx: resources.request_deletion(tx, pool))
     fewer = store.write(lambda tx: resources.replace_status(tx, deleting, deleting.status, finalizers=("late", "b")))
     assert (fewer.finalizers, read(store).finalizers) == (("b",), ("b",))
+
+
+def test_the_final_status_is_part_of_the_removal(store: Store) -> None:
+    pool = create(store, finalizers=("a",))
+    ready, gone = (PoolStatus(conditions=(condition("Ready", truth, "Why"),)) for truth in (True, False))
+    pool = store.write(lambda tx: resources.replace_status(tx, pool, ready))
+    deleting, before = store.write(lambda tx: resources.request_deletion(tx, pool)), head(store)
+    with pytest.raises(Conflict):
+        store.write(lambda tx: resources.finalize(tx, pool, gone))
+    assert store.write(lambda tx: resources.finalize(tx, deleting, gone)) is True
+    with store.read() as tx:
+        (change,), (generation,) = changes.since(tx, before, kind="pool"), generations.of(tx, pool.uid)
+    assert (change.type, change.document["status"]["conditions"][0]["status"]) == ("DELETED", "False")
+    assert ("finalizers" in change.document["metadata"], generation.ready_at, read(store)) == (False, 1000.0, None)
+
+
+def test_a_resource_with_a_child_is_not_finalized(store: Store) -> None:
+    pool = create(store, finalizers=("a",))
+    create(store, Ref("template", "t", "default"), owner=pool.uid)
+    deleting, before = store.write(lambda tx: resources.request_deletion(tx, pool)), head(store)
+    assert (store.write(lambda tx: resources.finalize(tx, deleting, None)), head(store)) == (False, before)
+
+
+def test_one_transaction_creates_deletes_and_recreates_a_labelled_resource_without_a_retry(store: Store) -> None:
+    ref, attempts = Ref("migration", "m", "default"), []
+
+    def write(tx) -> None:
+        attempts.append(tx)
+        resources.request_deletion(tx, resources.create(tx, ref, {"job": "b/primary/j"}, labels={"old": "1"}))
+        resources.create(tx, ref, {"job": "b/primary/j"}, labels={"new": "1"})
+
+    store.write(write)
+    with store.read() as tx:
+        labelled = [len(resources.labelled(tx, "migration", key, "1")) for key in ("old", "new")]
+    assert (len(attempts), labelled) == (1, [0, 1])
 
 
 @pytest.mark.req("CR6")
