@@ -24,8 +24,10 @@ from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.blobs import short_digest
 
 WAIT_SECONDS = 1.0
-"""How long a start waits for its downloads before it is deferred. Most blobs arrive sooner."""
+"""Starts wait for a download until it is this old, and are deferred after that. Most blobs arrive sooner."""
 RETRY_SECONDS = 5.0
+FAILURE_SECONDS = 2.0
+"""How long a failure is reported without trying again, so that the slots of an array do not each make an attempt."""
 IDLE_TIMEOUT_SECONDS = 30.0
 RETENTION_SECONDS = 3600.0
 SWEEP_SECONDS = 300.0
@@ -39,6 +41,7 @@ log = structlog.get_logger()
 
 @dataclass
 class Download:
+    started: float = field(default_factory=anyio.current_time)
     done: anyio.Event = field(default_factory=anyio.Event)
     progress: str = "waiting for the server"
     problem: str = ""
@@ -51,7 +54,7 @@ class BlobCache:
         self._directory = directory
         self._now = now
         self._downloads: dict[str, Download] = {}
-        """The running downloads, and the failed ones that have not been reported yet."""
+        """The running downloads, and those that have just failed."""
         self._slots = anyio.CapacityLimiter(MAX_CONCURRENT_DOWNLOADS)
         self._spawn: Callable[[str, str, Download], None] | None = None
 
@@ -77,14 +80,11 @@ class BlobCache:
     async def ensure(self, project: str, files: Sequence[JobFile]) -> Deferred | None:
         """Start downloading the files' missing blobs. Returns None once all are cached, or else what is missing."""
         missing = [(file, self._start(project, file.blob)) for file in files if file.blob and not self._use(file.blob)]
-        with anyio.move_on_after(WAIT_SECONDS):
-            for _, download in missing:
-                await download.done.wait()
         for file, download in missing:
+            with anyio.CancelScope(deadline=download.started + WAIT_SECONDS):
+                await download.done.wait()
             subject = f'"{file.path}" ({short_digest(file.blob)})'
             if download.problem:
-                if self._downloads.get(file.blob) is download:
-                    del self._downloads[file.blob]
                 return Deferred(f"cannot download {subject}: {download.problem}", RETRY_SECONDS, DOWNLOAD_FAILED)
             if not download.done.is_set():
                 return Deferred(f"downloading {subject}, {download.progress}", WAIT_SECONDS)
@@ -111,16 +111,17 @@ class BlobCache:
             async with self._slots:
                 await self._receive(source(project, digest), download, unfinished)
             unfinished.replace(self.path(digest))
-            del self._downloads[digest]
         except TimeoutError:
             download.problem = f"the server sent nothing for {IDLE_TIMEOUT_SECONDS:g} s"
         except (DownloadFailed, OSError) as error:
             download.problem = getattr(error, "strerror", None) or str(error)
+        download.done.set()
         if download.problem:
             log.warning("cannot download a blob", blob=digest, reason=download.problem)
             with suppress(OSError):
                 unfinished.unlink()
-        download.done.set()
+            await anyio.sleep(FAILURE_SECONDS)
+        del self._downloads[digest]
 
     async def _receive(self, chunks: AsyncGenerator[wire.BlobChunk, None], download: Download, path: Path) -> None:
         self._directory.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)

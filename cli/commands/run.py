@@ -2,42 +2,40 @@
 
 from __future__ import annotations
 
-import re
-import secrets
 import sys
 import time
-from typing import Annotated, Any
+from collections.abc import Sequence
+from typing import Annotated
 
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_output import stream_output
-from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, POOL
+from rmctl.cli.client.kinds import JOB
+from rmctl.cli.client.one_offs import FINISHED, await_end, delete, job_of, submit
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, target_named
+from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
+from rmctl.cli.commands.run_array import follow_array, parse_array
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
+from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
-from rmctl.cli.views.wire import Document, blocker, metadata, ready, spec, status
+from rmctl.cli.views.wire import Document, blocker, ready, spec, status
 from rmctl.resources.durations import format_duration
-from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.exits import legacy_cause, signal_name
 
-JOB_NAME = "run"
+TIME_LIMIT_EXIT_CODE = 124
+"""As in timeout(1)."""
 STARTED = ("running", "stopping", "completed", "dropped")
+REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob", "WaitingForGang")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
-FINISHED = ("completed", "dropped")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_TIMEOUT_SECONDS = 30.0
-LOG_RETENTION_MIB = 2048
-"""Matches a node's default total log space, so that no output is lost if stdout is consumed slowly."""
-UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
-"""Matches a `${` that is neither escaped nor the start of an address reference."""
 MAX_REPLAY_BYTES = 32 * 1024 * 1024
 """Resuming after a lost connection rereads the output from the start, so it is attempted only up to this size."""
 
@@ -55,97 +53,130 @@ def run(
         str, typer.Option(metavar="POOL", help='pool to run in [default: the only pool, else "default"]')
     ] = "",
     node: Annotated[str, typer.Option(metavar="NODE", help="run only on this node")] = "",
-    cpu: Annotated[float, typer.Option(metavar="VCPU", help="vCPU that the command needs")] = 0.5,
+    cpu: Annotated[float, typer.Option(metavar="VCPU", help="vCPU that the command needs")] = DEFAULT_VCPU,
     memory: Annotated[int, typer.Option(metavar="MIB", min=0, help="memory that the command needs, in MiB")] = 0,
     cores: Annotated[int, typer.Option(metavar="N", min=0, help="number of logical CPUs to pin the command to")] = 0,
     gpus: Annotated[int, typer.Option(metavar="N", min=0, help="number of whole GPUs that the command needs")] = 0,
     env: Annotated[
         list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="environment variable; repeatable")
     ] = None,
+    send: Annotated[
+        str, typer.Option(metavar="DIRECTORY", help="directory to upload and run in, without what Git ignores")
+    ] = "",
+    array: Annotated[
+        str, typer.Option(metavar="FIRST-LAST[%N]", help="run one task per index, at most N concurrently")
+    ] = "",
+    param: Annotated[
+        list[str] | None,
+        typer.Option("--param", metavar="NAME=VALUE,...", help="run one task per combination of values; repeatable"),
+    ] = None,
+    retries: Annotated[
+        int | None, typer.Option(metavar="N", min=0, help="how many times to retry a failed task [default: 0]")
+    ] = None,
+    nodes: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="run as a gang, with one rank on each of N nodes")
+    ] = None,
+    time_limit: Annotated[
+        str, typer.Option("--time", metavar="DURATION", help="time limit for the command, or for each task")
+    ] = "",
+    after: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--after", metavar="BUNDLE[:ended]", help="start once this bundle has completed, or ended; repeatable"
+        ),
+    ] = None,
+    priority: Annotated[
+        int | None, typer.Option(metavar="N", min=-1000, max=1000, help="queue priority, highest first [default: 0]")
+    ] = None,
     detach: Annotated[bool, typer.Option("--detach", help="do not wait for the command")] = False,
-    keep: Annotated[str, typer.Option(metavar="DURATION", help="how long to retain the output after it exits")] = "1h",
+    keep: Annotated[
+        str,
+        typer.Option(
+            metavar="DURATION", help="how long to retain the output after it exits [default: 1h, or 7d for batch work]"
+        ),
+    ] = "",
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="how long to wait for a node")] = "",
 ) -> int:
     """Run a command on a node, print its output, and exit with its exit code.
 
     Ctrl-C stops the command. It keeps running if the connection is lost, and a drain allows it to finish. Exits with
-    128 plus the signal number if the command is killed, 7 if it cannot be scheduled within --timeout, and 8 if no node
-    can start it or it is evicted. The command is never run twice.
+    128 plus the signal number if the command is killed, 124 at its time limit, 7 if it cannot be scheduled within
+    --timeout, and 8 if no node can start it, it is evicted, or its dependency fails. An array prints its progress
+    instead of its output, and exits 1 if a task fails. Without --retries, nothing is run twice.
     """
     session: Session = context.obj
     session.output()
     if not (command or image):
         raise UsageError("a command is required: rmctl run -- COMMAND [ARGUMENT]...")
     timeout_seconds = parse_duration(timeout, "--timeout") if timeout else None
-    bundle = target_named(BUNDLE, name or f"run-{secrets.token_hex(4)}")
-    bundle_spec = {
-        "pool": pool or (_pool_of(session, node) if node else _only_pool(session)),
-        "deleteAfterSeconds": parse_duration(keep, "--keep"),
-        "jobs": [
-            {
-                "jobName": JOB_NAME,
-                **({"command": list(map(_verbatim, command))} if command else {}),
-                **({"image": image} if image else {}),
-                **({"node": node} if node else {}),
-                "env": _environment(env or ()),
-                "runToCompletion": True,
-                "log": {"keepMiB": LOG_RETENTION_MIB},
-                "requirements": {
-                    "requiredCapacity": cpu,
-                    "requiredMemoryMiB": memory,
-                    **({"requiredCores": cores} if cores else {}),
-                    **({"devices": [{"class": "gpu", "count": gpus}]} if gpus else {}),
-                    "onRuntimeFailure": "drop",
-                },
-            }
-        ],
-    }
-    document = {"apiVersion": "rmctl/v1", "kind": BUNDLE.name, "metadata": {"name": bundle.name}, "spec": bundle_spec}
-    session.client.send("POST", paths.collection(BUNDLE, session.project), document)
+    if node and nodes is not None and nodes > 1:
+        raise UsageError(f"--node cannot be combined with --nodes {nodes}, which uses a separate node for each rank")
+    one_off = OneOff(
+        command=command or (),
+        name=name,
+        image=image,
+        pool=pool,
+        node=node,
+        cpu=cpu,
+        memory_mib=memory,
+        cores=cores,
+        gpus=gpus,
+        env=_environment(env or ()),
+        keep_seconds=parse_duration(keep, "--keep") if keep else None,
+        send=send,
+        time_limit_seconds=parse_duration(time_limit, "--time") if time_limit else None,
+        priority=priority,
+        after=after or (),
+        nodes=nodes,
+        array=parse_array(array, param or (), retries),
+    )
+    if one_off.array is not None and nodes is not None:
+        raise UsageError("--nodes cannot be combined with --array or --param")
+    bundle = submit(session, one_off, lambda sent: print_info(str(sent)))
     if detach:
         out(str(bundle))
-        print_info(session.scope_commands(f"Next: rmctl logs {bundle.name} -f"))
+        print_info(session.scope_commands(f"Next: {_next_step(one_off, bundle)}"))
         return 0
     try:
-        return _attach(session, bundle, timeout_seconds)
+        return _attach(session, one_off, bundle, timeout_seconds)
     except KeyboardInterrupt:
         _delete(session, bundle)
         raise
 
 
-def _only_pool(session: Session) -> str:
-    pools = fetch_all(session, POOL).items
-    return str(metadata(pools[0])["name"]) if len(pools) == 1 else "default"
+def _next_step(one_off: OneOff, bundle: Target) -> str:
+    if one_off.array is not None:
+        return f"rmctl tasks {bundle.name}"
+    return f"rmctl logs {bundle.name if one_off.nodes is None else f'{bundle.name}/{JOB_NAME}'} -f"
 
 
-def _pool_of(session: Session, node: str) -> str:
-    return str(spec(fetch(session, target_named(NODE, node)))["pool"])
-
-
-def _environment(assignments: Any) -> dict[str, str]:
+def _environment(assignments: Sequence[str]) -> dict[str, str]:
     for assignment in assignments:
         if "=" not in assignment[1:]:
             raise UsageError(f'--env "{assignment}": must be NAME=VALUE')
-    return {name: _verbatim(value) for name, value in (assignment.split("=", 1) for assignment in assignments)}
+    return dict(assignment.split("=", 1) for assignment in assignments)
 
 
-def _verbatim(text: str) -> str:
-    """Escape each `${` so that the text reaches the command unchanged.
-
-    The `$${` escape and address references keep their meaning, since neither is useful in a shell.
-    """
-    return UNESCAPED.sub("$${", text)
-
-
-def _attach(session: Session, bundle: Target, timeout_seconds: float | None) -> int:
-    """Wait for the command to start, print its output until it exits, and return its exit code."""
-    job = Target(JOB, JobKey(bundle.name, ROLES[0], JOB_NAME).wire)
+def _attach(session: Session, one_off: OneOff, bundle: Target, timeout_seconds: float | None) -> int:
+    """Wait for the command to start, follow it until it exits, and return its exit code."""
+    job = job_of(bundle)
     try:
         _await_start(session, job, timeout_seconds)
     except (Stalled, TimedOut):
         _delete(session, bundle)
         raise
-    output, outage, output_deadline = OutputPrinter(session, job), Outage(session), None
+    if one_off.array is not None:
+        return follow_array(session, bundle)
+    output = OutputPrinter(session, job)
+    document = _print_output(session, bundle, output)
+    if one_off.nodes is not None:
+        document = _deciding_rank(session, bundle)
+    return _check_output(output, _exit_code(document))
+
+
+def _print_output(session: Session, bundle: Target, output: OutputPrinter) -> Document:
+    """Print the output of the command, or of rank 0, and return its job once it has finished."""
+    job, outage, output_deadline = job_of(bundle), Outage(session), None
     outage.end()
     while True:
         try:
@@ -156,13 +187,25 @@ def _attach(session: Session, bundle: Target, timeout_seconds: float | None) -> 
                 output_deadline = output_deadline or Deadline(OUTPUT_TIMEOUT_SECONDS)
                 if _is_complete(output, output_deadline):
                     output.print_stored_end()
-                    return _check_output(output, _exit_code(document))
+                    return document
         except Unreachable as error:
             if output.printed > MAX_REPLAY_BYTES:
                 hint = f"the command is still running: rmctl logs {bundle.name} -f"
                 raise Unreachable(error.message, hint=hint) from None
             outage.report(error)
         time.sleep(RETRY_SECONDS)
+
+
+def _deciding_rank(session: Session, bundle: Target) -> Document:
+    """Wait for the whole gang, and return the job whose failure stopped it, or rank 0 if all ranks completed."""
+    ranks = await_end(session, bundle, Deadline(None))
+    failed = [job for job in ranks if status(job).get("phase") != "completed"]
+    causes = (job for job in failed if (status(job).get("verdict") or {}).get("reason") != "GangFailed")
+    job = next(causes, (*failed, *ranks)[0])
+    if job is not ranks[0]:
+        logs = session.scope_commands(f"rmctl logs {bundle.name}/{spec(job).get('jobName')}")
+        print_info(f"rmctl: rank {ranks.index(job)} failed; to see its output: {logs}")
+    return job
 
 
 def _await_start(session: Session, job: Target, timeout_seconds: float | None) -> None:
@@ -183,7 +226,7 @@ def _await_start(session: Session, job: Target, timeout_seconds: float | None) -
                 raise Stalled(str((cause or stall).get("message")))
             explanation, reason = state.message, cause.get("reason")
             # A delay is reported once, since its message changes with the progress of an image pull.
-            if state.reason in BLOCKING_REASONS or (
+            if state.reason in REPORTED_REASONS or (
                 reason in START_BLOCKERS and not reason == previous == "StartDelayed"
             ):
                 progress.update(str(job), explanation)
@@ -294,6 +337,9 @@ def _exit_code(job: Document) -> int:
         raise Stalled(
             f"the command was evicted before it finished and will not be retried: {last.get('reason') or cause}"
         )
+    if cause == "timeLimit":
+        print_info(f"rmctl: the command {last.get('reason')}")
+        return TIME_LIMIT_EXIT_CODE
     if cause == "outOfMemory":
         print_info(f"rmctl: {last.get('reason') or 'out of memory'}; use --memory to raise the limit")
     if last.get("signal"):
@@ -305,11 +351,7 @@ def _exit_code(job: Document) -> int:
 
 
 def _delete(session: Session, bundle: Target) -> None:
-    """Stop the command and delete its bundle."""
-    session.client.close()  # the server may have closed the idle connection
     try:
-        session.client.send(
-            "DELETE", paths.item(bundle, session.project), {"kind": "DeleteOptions", "apiVersion": "v1"}
-        )
+        delete(session, bundle)
     except CliError as error:
         print_info(session.scope_commands(f"rmctl: {error.message}; to stop the command: rmctl delete {bundle}"))

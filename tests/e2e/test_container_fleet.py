@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.support.cli_runs import CliResult
 from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.http_serving import a_document
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
 BUNDLE = """\
@@ -151,3 +154,21 @@ def test_a_server_that_is_killed_during_a_pull_starts_one_container(shop: Contai
     ready = shop.fleet.rmctl("wait", "bundle/site", "--for", "Ready", "--timeout", "90s")
     assert ready.code == 0, ready.err
     assert site.podman("ps", "--all", "--format", "{{.Names}}").split() == [shop.status("instanceId")]
+
+
+def test_a_container_runs_in_a_sent_directory_and_mounts_one_read_only(
+    shop: ContainerFleet, site: Site, tmp_path: Path
+) -> None:
+    fleet, image = shop.fleet, f"{site.registry}/shell:1"
+    (tmp_path / "src/lib").mkdir(parents=True)
+    (tmp_path / "src/lib/word").write_text("sent\n")
+    sent = fleet.rmctl("run", "--image", image, "--send", str(tmp_path / "src"), "--", "busybox", "cat", "lib/word")
+    assert (sent.code, sent.out) == (0, "sent\n")
+
+    script = "busybox cat /rmctl/lib/word /app/lib/word; echo 2>&1 >/app/new"
+    files = {".": {"from": "src"}, "/app": {"from": "src"}}
+    job = {"jobName": "j", "image": image, "command": ["sh", "-c", f"{script}; true"], "files": files}
+    (tmp_path / "b.json").write_text(json.dumps(a_document(spec={"jobs": [job | {"container": {"user": "1234"}}]})))
+    assert fleet.rmctl("apply", "-f", str(tmp_path / "b.json")).code == 0
+    assert fleet.rmctl("wait", "bundle/ch-1", "--for=completed").code == 0
+    assert fleet.rmctl("logs", "ch-1").out == "sent\nsent\nsh: can't create /app/new: Read-only file system\n"

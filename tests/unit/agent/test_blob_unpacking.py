@@ -148,8 +148,10 @@ async def test_a_download_is_shared_retried_and_cached(tmp_path: Path, monkeypat
     async with anyio.create_task_group() as tasks:
         await tasks.start(cache.watch, source)
         monkeypatch.setattr(blob_cache, "WAIT_SECONDS", 60)
+        monkeypatch.setattr(blob_cache, "FAILURE_SECONDS", 0)
         failure = Deferred(f"cannot download {subject}: the server is stopping", 5, "DOWNLOAD_FAILED")
         assert (await cache.ensure("lab", files), os.listdir(tmp_path)) == (failure, [])  # noqa: PTH208
+        await anyio.wait_all_tasks_blocked()
         monkeypatch.setattr(blob_cache, "WAIT_SECONDS", 0)
         await cache.ensure("lab", files)
         await stalled.wait()

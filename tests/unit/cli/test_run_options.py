@@ -8,6 +8,7 @@ import pytest
 
 from rmctl.agent.jobs.environment import fill
 from rmctl.cli.client.watching import WatchChange
+from rmctl.cli.commands.run_array import progress_bar
 from rmctl.cli.views.summary import summary_from_condition
 from tests.support.cli_objects import a_job, a_node, a_pool
 from tests.support.cli_runs import CliResult, Rmctl
@@ -62,6 +63,68 @@ def test_arguments_arrive_as_typed_except_for_addresses(api: FakeApi, rmctl: Rmc
     (job,) = bundle_of(api, rmctl, "--pool", "local", "--env", f"A={typed}", "--", "echo", typed)["jobs"]
     addresses = {"node.address": "10.0.0.5", "job.shop/db.address": "10.0.0.6"}
     assert [fill(text, addresses, "") for text in (job["command"][1], job["env"]["A"])] == [received] * 2
+
+
+def test_batch_options_become_fields_and_retain_the_output_for_a_week(api: FakeApi, rmctl: Rmctl) -> None:
+    api.lists("pools", a_pool())
+    api.on("GET namespaces/default/bundles/data", Response({"spec": {"jobs": [{"jobName": "a"}, {"jobName": "b"}]}}))
+    options = "--array 1-500%16 --retries 2 --time 7h --priority -5 --after bundle/data --after data/b:ended"
+    spec = bundle_of(api, rmctl, *options.split(), "--", "fit")
+    assert (spec["deleteAfterSeconds"], spec["priority"]) == (7 * 86400, -5)
+    assert {field: spec["jobs"][0][field] for field in ("tasks", "count", "timeLimitSeconds", "after")} == {
+        "tasks": {"first": 1, "total": 500, "retries": 2},
+        "count": 16,
+        "timeLimitSeconds": 7 * 3600,
+        "after": {"data/a": "completed", "data/b": "ended"},
+    }
+    retention = [bundle_of(api, rmctl, *args, "fit")["deleteAfterSeconds"] for args in ((), ("--time=1s", "--keep=1m"))]
+    assert retention == [3600, 60]
+
+
+def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmctl) -> None:
+    typed = "${task.index} ${param.lr} ${param.other} ${HOME}"
+    (job,) = bundle_of(api, rmctl, "--pool=a", "--param=lr=1e-3,007", "--param=s=x", "--array=%4", "echo", typed)[
+        "jobs"
+    ]
+    assert (job["tasks"], job["count"]) == ({"matrix": {"lr": ["1e-3", "007"], "s": ["x"]}}, 4)
+    assert job["command"][1] == "${task.index} ${param.lr} $${param.other} $${HOME}"
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        *(
+            (f"--array {text}", f'--array "{text}": expected FIRST-LAST or FIRST-LAST%N, such as 1-500%16')
+            for text in ("5", "1,3", "0-15:4", "%4")
+        ),
+        ("--array 5-1", '--array "5-1": the last index must not be less than the first'),
+        ("--array 1-2 --param a=1", "--array 1-2 cannot be combined with --param, which defines the tasks"),
+        ("--param lr", '--param "lr": must be NAME=VALUE,VALUE,…'),
+        ("--param a=1 --param a=2", '--param "a=2": a is already set; separate its values with commas'),
+        ("--retries 1", "--retries requires --array or --param"),
+        ("--nodes 2 --array 1-2", "--nodes cannot be combined with --array or --param"),
+        ("--nodes 2 --node a", "--node cannot be combined with --nodes 2, which uses a separate node for each rank"),
+        ("--after a:done", 'after "a:done": "done" is not one of completed, ended, ready'),
+        ("--send missing", 'cannot send "missing": not a directory'),
+    ],
+)
+def test_invalid_batch_options_are_rejected(api: FakeApi, rmctl: Rmctl, options: str, error: str) -> None:
+    result = rmctl("run", "--pool=a", *options.split(), "--", "fit")
+    assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
+    assert not api.sent("POST", "namespaces/default/bundles")
+
+
+@pytest.mark.parametrize(
+    ("completed", "bar"),
+    [
+        (0, "░" * 24 + "   0%"),
+        (499, "█" * 12 + "░" * 12 + "  50%"),
+        (998, "█" * 23 + "░  99%"),
+        (999, "█" * 24 + " 100%"),
+    ],
+)
+def test_the_progress_bar_is_full_only_when_all_tasks_have_ended(completed: int, bar: str) -> None:
+    assert progress_bar({"total": 1000, "completed": completed, "failed": 1}) == bar
 
 
 def output(text: str, **headers: str) -> Reply:

@@ -1,0 +1,125 @@
+"""Submits a one-off command and follows its jobs, for both `rmctl run` and the Python client."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, POOL
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target, target_named
+from rmctl.cli.client.tasks import task_pages
+from rmctl.cli.client.uploads import Sent, upload_missing
+from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
+from rmctl.cli.client.watching import Deadline, Topic, watch
+from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.manifests.file_inlining import LocalBlob
+from rmctl.cli.manifests.one_off import GANG_PORTS, JOB_NAME, OneOff, Resolved, bundle_of
+from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status
+from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.records.blobs import ROOT
+
+if TYPE_CHECKING:
+    from rmctl.cli.manifests.archives import Archive
+
+FINISHED = ("completed", "dropped")
+GOALS = ("completed", "ended", "ready")
+
+
+def submit(session: Session, run: OneOff, report: Callable[[Sent], None]) -> Target:
+    """Upload the command's directory, if it has one, and create its bundle. Raises CliError."""
+    bundle = target_named(BUNDLE, run.name or f"run-{secrets.token_hex(4)}")
+    pool = run.pool or (_pool_of(session, run.node) if run.node else _only_pool(session))
+    after = dict(entry for word in run.after for entry in _dependencies(session, word))
+    archive = _pack(run.send) if run.send else None
+    digest = "" if archive is None else archive.digest
+    document = bundle_of(run, Resolved(bundle.name, pool, secrets.choice(GANG_PORTS), digest, after))
+
+    def post(**query: str) -> None:
+        session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
+
+    if archive is not None:
+        blob = LocalBlob(spec(document)["jobs"][0]["files"][ROOT], archive)
+        for sent in upload_missing(session.client, [(session.project, blob)], lambda: post(dryRun="All")):
+            report(sent)
+    post()
+    return bundle
+
+
+def _only_pool(session: Session) -> str:
+    pools = fetch_all(session, POOL).items
+    return str(metadata(pools[0])["name"]) if len(pools) == 1 else "default"
+
+
+def _pool_of(session: Session, node: str) -> str:
+    return str(spec(fetch(session, target_named(NODE, node)))["pool"])
+
+
+def _dependencies(session: Session, word: str) -> list[tuple[str, str]]:
+    """Expand BUNDLE[/JOB][:GOAL] to entries of `after`. The bundle may be written as `--detach` prints it."""
+    reference, separator, goal = word.partition(":")
+    if separator and goal not in GOALS:
+        raise UsageError(f'after "{word}": "{goal}" is not one of {", ".join(GOALS)}')
+    bundle, _, job = reference.removeprefix(f"{BUNDLE.name}/").partition("/")
+    entries = spec(fetch(session, target_named(BUNDLE, bundle)))["jobs"]
+    names = [entry["jobName"] for entry in entries]
+    if job and job not in names:
+        raise UsageError(f'after "{word}": bundle/{bundle} has no job "{job}"', hint=f"jobs: {', '.join(names)}")
+    return [(f"{bundle}/{entry}", goal or GOALS[0]) for entry in ([job] if job else names)]
+
+
+def _pack(directory: str) -> Archive:
+    from rmctl.cli.manifests.archives import Archive
+
+    if not Path(directory).is_dir():
+        raise UsageError(f'cannot send "{directory}": not a directory')
+    return Archive(Path(directory), directory)
+
+
+def job_of(bundle: Target, rank: int = 0) -> Target:
+    """Return the command's job, or the job of one rank of its gang."""
+    return Target(JOB, JobKey(bundle.name, ROLES[0], f"{JOB_NAME}-{rank + 1}" if rank else JOB_NAME).wire)
+
+
+def await_end(
+    session: Session, bundle: Target, deadline: Deadline, report: Callable[[Document], None] = lambda _job: None
+) -> list[Document]:
+    """Wait until each of the command's jobs has finished or is stalled, and return them in rank order.
+
+    `report` is called for each change. Raises TimeoutError, and ApiStatusError if the bundle is deleted.
+    """
+    entry = spec(fetch(session, bundle))["jobs"][0]
+    names = [job_of(bundle, rank).name for rank in range(entry.get("count", 1) if entry.get("gang") else 1)]
+    jobs: dict[str, Document] = {}
+    with closing(watch(session, Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}), deadline)) as changes:
+        while not all(job in jobs and _has_ended(jobs[job]) for job in names):
+            change = next(changes)
+            if change.type == "SYNCED":
+                fetch(session, bundle)  # it may have been deleted while the server was unreachable
+            elif name(change.document) in names:  # a resumed watch may also report other jobs as deleted
+                if change.type == "DELETED":
+                    raise ApiStatusError(404, "NotFound", f"{bundle} was deleted")
+                jobs[name(change.document)] = change.document
+                report(change.document)
+    return [jobs[job] for job in names]
+
+
+def _has_ended(job: Document) -> bool:
+    return not is_status_stale(job) and (status(job).get("phase") in FINISHED or bool(stalled_condition(job)))
+
+
+def list_tasks(session: Session, bundle: Target, state: str) -> Iterator[Document]:
+    """Yield the array's tasks in one state, fetching a page at a time."""
+    for page in task_pages(session, job_of(bundle), state):
+        yield from page["items"]
+
+
+def delete(session: Session, bundle: Target) -> None:
+    """Stop the command and delete its bundle."""
+    session.client.close()  # the server may have closed the idle connection
+    session.client.send("DELETE", paths.item(bundle, session.project), {"kind": "DeleteOptions", "apiVersion": "v1"})

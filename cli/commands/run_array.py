@@ -1,0 +1,97 @@
+"""Arrays in `rmctl run`: their options, and their progress while the command is attached."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from itertools import islice
+
+from rmctl.cli.client.one_offs import await_end, list_tasks
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.client.watching import Deadline
+from rmctl.cli.errors import CliError, Stalled, UsageError
+from rmctl.cli.manifests.one_off import Array
+from rmctl.cli.output.progress import LiveProgress, open_progress
+from rmctl.cli.output.terminal import out, print_info
+from rmctl.cli.views.wire import Document, integer, ready, status
+from rmctl.resources.records.task_rows import describe_counts, describe_parameters
+
+ARRAY = re.compile(r"(?:([0-9]{1,12})-([0-9]{1,12}))?(?:%([0-9]{1,12}))?", re.ASCII)
+ARRAY_HINT = "for a list of values, use --param NAME=1,3,5"
+BAR_WIDTH = 24
+MAX_LISTED_FAILURES = 5
+
+
+def parse_array(indexes: str, assignments: Sequence[str], retries: int | None) -> Array | None:
+    """Parse `--array`, `--param` and `--retries`. Returns None for a single command. Raises UsageError."""
+    match = ARRAY.fullmatch(indexes)
+    if match is None or (indexes and not match[1] and not assignments):
+        raise UsageError(f'--array "{indexes}": expected FIRST-LAST or FIRST-LAST%N, such as 1-500%16', hint=ARRAY_HINT)
+    first, last, concurrency = (None if text is None else int(text) for text in match.groups())
+    tasks: Document
+    if first is not None and last is not None:
+        if assignments:
+            hint = "use --array %N to limit the number of concurrent tasks"
+            raise UsageError(f"--array {indexes} cannot be combined with --param, which defines the tasks", hint=hint)
+        if last < first:
+            raise UsageError(f'--array "{indexes}": the last index must not be less than the first')
+        tasks = {"first": first, "total": last - first + 1}
+    elif assignments:
+        tasks = {"matrix": _parse_matrix(assignments)}
+    elif retries is not None:
+        raise UsageError("--retries requires --array or --param", hint="to retry a single command, add --array 0-0")
+    else:
+        return None
+    return Array(tasks if retries is None else {**tasks, "retries": retries}, concurrency)
+
+
+def _parse_matrix(assignments: Sequence[str]) -> dict[str, list[str]]:
+    """The values stay strings, so that `1e-3` and `007` reach the command as typed."""
+    matrix: dict[str, list[str]] = {}
+    for assignment in assignments:
+        name, _, values = assignment.partition("=")
+        if not (name and values):
+            raise UsageError(f'--param "{assignment}": must be NAME=VALUE,VALUE,…')
+        if name in matrix:
+            raise UsageError(f'--param "{assignment}": {name} is already set; separate its values with commas')
+        matrix[name] = values.split(",")
+    return matrix
+
+
+def follow_array(session: Session, bundle: Target) -> int:
+    """Show the array's progress until it ends. Raises CliError if a task failed, and Stalled if some cannot run."""
+    with open_progress() as progress:
+
+        def report(job: Document) -> None:
+            counts = status(job).get("tasks") or {}
+            if status(job).get("phase") in ("pending", "running"):
+                bar = f"{progress_bar(counts)}  " if isinstance(progress, LiveProgress) else ""
+                waiting = "" if counts.get("running") else f"; {ready(job).message}"
+                progress.update(str(bundle), f"{bar}{_totals(counts)}{waiting}")
+
+        (job,) = await_end(session, bundle, Deadline(None), report)
+    counts = status(job).get("tasks") or {}
+    out(f"{bundle}  {_totals(counts)}")
+    if status(job).get("phase") == "completed":
+        print_info(session.scope_commands(f"Next: rmctl tasks {bundle.name}, or rmctl logs {bundle.name} --task INDEX"))
+        return 0
+    if not counts.get("failed") or counts.get("pending"):
+        raise Stalled(f"{bundle} {ready(job).message}", hint=f"rmctl why {bundle}")
+    for task in islice(list_tasks(session, bundle, "failed"), MAX_LISTED_FAILURES):
+        label = f"task {task['index']} {describe_parameters(task.get('parameters') or {})}"
+        print_info(f"{label.rstrip()}: {task['result']}")
+    hint = f"rmctl logs {bundle.name} --failed; to retry them: rmctl restart {bundle} --failed"
+    raise CliError(f"{counts['failed']} of {counts['total']} tasks failed", hint=session.scope_commands(hint))
+
+
+def _totals(counts: Document) -> str:
+    return describe_counts(counts) or "no tasks have started"
+
+
+def progress_bar(counts: Document) -> str:
+    """Draw the share of tasks that have ended. It is full only once all of them have."""
+    ended, total = integer(counts.get("completed")) + integer(counts.get("failed")), integer(counts.get("total")) or 1
+    filled, empty = "█░" if sys.stderr.encoding.lower().startswith("utf") else "#-"
+    return f"{(filled * (BAR_WIDTH * ended // total)).ljust(BAR_WIDTH, empty)} {100 * ended // total:3}%"

@@ -1,0 +1,129 @@
+"""Builds the bundle for a one-off command, for both `rmctl run` and the Python client."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from rmctl.resources.records.blobs import ROOT
+from rmctl.resources.records.images import JOB_DIRECTORY
+
+Document = dict[str, Any]
+JOB_NAME = "run"
+DEFAULT_VCPU = 0.5
+KEEP_SECONDS = 3600.0
+BATCH_KEEP_SECONDS = 7 * 86400.0
+LOG_RETENTION_MIB = 2048
+"""Matches a node's default total log space, so that no output is lost if stdout is consumed slowly."""
+GANG_PORTS = range(29500, 30000)
+REFERENCE_START = re.compile(r"(?<!\$)\$\{(?=(?:([^${}]*)\})?)")
+"""Matches a `${` that is not escaped, and captures the name that follows it."""
+ADDRESS = re.compile(r"node\.address|job\.[-a-z0-9/]+\.(?:address|port|all)")
+
+
+class Array(NamedTuple):
+    """`tasks` is the manifest's field. If `concurrency` is None, as many tasks run as fit."""
+
+    tasks: Document
+    concurrency: int | None = None
+
+    @property
+    def references(self) -> set[str]:
+        """The names of the references that have a value in a task."""
+        names = set(self.tasks.get("matrix", ())).union(*self.tasks.get("list", ()))
+        return {"task.index", *(f"param.{name}" for name in names)}
+
+
+class OneOff(NamedTuple):
+    """A command and its options. Empty values are unset, and durations are in seconds."""
+
+    command: Sequence[str] = ()
+    name: str = ""
+    image: str = ""
+    pool: str = ""
+    node: str = ""
+    cpu: float = DEFAULT_VCPU
+    memory_mib: int = 0
+    cores: int = 0
+    gpus: int = 0
+    env: Mapping[str, str] = {}
+    keep_seconds: float | None = None
+    send: str = ""
+    """The local directory that becomes the working directory."""
+    time_limit_seconds: float | None = None
+    priority: int | None = None
+    after: Sequence[str] = ()
+    """Each is BUNDLE or BUNDLE/JOB, optionally followed by a colon and a goal."""
+    nodes: int | None = None
+    array: Array | None = None
+
+    @property
+    def is_batch(self) -> bool:
+        options = (self.time_limit_seconds, self.priority, self.nodes, self.array)
+        return bool(self.send or self.after) or any(option is not None for option in options)
+
+
+class Resolved(NamedTuple):
+    """The values that come from the server, the file system or a random choice. `port` is used only by a gang."""
+
+    name: str
+    pool: str
+    port: int
+    blob: str
+    after: Mapping[str, str]
+
+
+def bundle_of(run: OneOff, resolved: Resolved) -> Document:
+    default_keep = BATCH_KEEP_SECONDS if run.is_batch else KEEP_SECONDS
+    spec = {
+        "pool": resolved.pool,
+        "deleteAfterSeconds": default_keep if run.keep_seconds is None else run.keep_seconds,
+        **({"priority": run.priority} if run.priority else {}),
+        "jobs": [_entry(run, resolved)],
+    }
+    return {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": resolved.name}, "spec": spec}
+
+
+def _entry(run: OneOff, resolved: Resolved) -> Document:
+    references = set() if run.array is None else run.array.references
+    requirements = {
+        "requiredCapacity": run.cpu,
+        "requiredMemoryMiB": run.memory_mib,
+        **({"requiredCores": run.cores} if run.cores else {}),
+        **({"devices": [{"class": "gpu", "count": run.gpus}]} if run.gpus else {}),
+        **({} if run.nodes is None else {"requiredHostPorts": [f"{resolved.port}/tcp"]}),
+        "onRuntimeFailure": "drop",
+    }
+    optional = {
+        "command": [_verbatim(argument, references) for argument in run.command] or None,
+        "image": run.image or None,
+        "node": run.node or None,
+        "files": {ROOT: {"blob": resolved.blob}} if resolved.blob else None,
+        "workingDir": JOB_DIRECTORY if resolved.blob and run.image else None,
+        "timeLimitSeconds": run.time_limit_seconds,
+        "after": dict(resolved.after) or None,
+        **({} if run.nodes is None else {"gang": True, "count": run.nodes, "separateFrom": [JOB_NAME]}),
+        **({} if run.array is None else {"tasks": run.array.tasks, "count": run.array.concurrency}),
+    }
+    return {
+        "jobName": JOB_NAME,
+        **{field: value for field, value in optional.items() if value is not None},
+        "env": {name: _verbatim(value, references) for name, value in run.env.items()},
+        "runToCompletion": True,
+        "log": {"keepMiB": LOG_RETENTION_MIB},
+        "requirements": requirements,
+    }
+
+
+def _verbatim(text: str, references: Collection[str]) -> str:
+    """Escape each `${` so that the text reaches the command unchanged.
+
+    The `$${` escape, addresses and `references` keep their meaning, since none of them is useful in a shell.
+    """
+
+    def escape(match: re.Match[str]) -> str:
+        name = match[1] or ""
+        return "${" if name in references or ADDRESS.fullmatch(name) else "$${"
+
+    return REFERENCE_START.sub(escape, text)

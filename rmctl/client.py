@@ -1,0 +1,191 @@
+"""Runs commands on a fleet from Python, with the same options and contexts as `rmctl run`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypedDict, Unpack
+
+from rmctl.cli.client import one_offs, paths
+from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.job_output import stream_output
+from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import target_named
+from rmctl.cli.client.uploads import Sent
+from rmctl.cli.client.watching import Deadline
+from rmctl.cli.errors import CliError as Error
+from rmctl.cli.errors import UsageError
+from rmctl.cli.flags import Flags
+from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff
+from rmctl.cli.output.terminal import print_info, warn
+from rmctl.cli.views.wire import Document, ready, spec, status
+from rmctl.resources.quantities import format_bytes
+
+__all__ = ["Client", "Error", "Failure", "Job", "Options", "Parameter", "Result"]
+Parameter = str | int | float | bool
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `submit` and `map`, which correspond to the options of `rmctl run`."""
+
+    name: str
+    image: str
+    pool: str
+    node: str
+    cpu: float
+    memory_mib: int
+    cores: int
+    gpus: int
+    env: Mapping[str, str]
+    send: str | os.PathLike[str]
+    time_limit_seconds: float
+    keep_seconds: float
+    priority: int
+    after: Iterable[Job | str]
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A task, a rank of a gang or a single command that did not complete. `code` is None unless it exited by itself."""
+
+    index: int
+    params: Mapping[str, Parameter]
+    reason: str
+    code: int | None = None
+
+
+@dataclass(frozen=True)
+class Result:
+    """The number of tasks or ranks that completed, and all others in index order."""
+
+    completed: int
+    failed: tuple[Failure, ...]
+
+    @property
+    def ok(self) -> bool:
+        return not self.failed
+
+
+class Client:
+    """A client for one project. The arguments default as the global options of `rmctl` do.
+
+    Each call opens its own connection, so threads can share a client. Calls raise `Error` if the server is unreachable
+    or rejects the request.
+    """
+
+    def __init__(self, *, context: str | None = None, server: str | None = None, project: str | None = None) -> None:
+        self._flags = Flags(project=project, server=server, context=context)
+
+    def submit(self, command: Sequence[str], *, nodes: int | None = None, **options: Unpack[Options]) -> Job:
+        """Start a command, or with `nodes` a gang that runs it on that many nodes."""
+        return self._start(_one_off(command, options)._replace(nodes=nodes))
+
+    def map(
+        self,
+        command: Sequence[str],
+        params: Iterable[Mapping[str, Parameter]],
+        *,
+        concurrency: int | None = None,
+        retries: int = 0,
+        **options: Unpack[Options],
+    ) -> Job:
+        """Start an array with one task per item of `params`, numbered from 0."""
+        array = Array({"list": [dict(item) for item in params], "retries": retries}, concurrency)
+        return self._start(_one_off(command, options)._replace(array=array))
+
+    def job(self, name: str) -> Job:
+        """Return a job that was started earlier, by this class or by `rmctl run`."""
+        bundle = target_named(BUNDLE, name.removeprefix(f"{BUNDLE.name}/"))
+        with Session(self._flags) as session:
+            entries = spec(fetch(session, bundle))["jobs"]
+        if [entry["jobName"] for entry in entries] != [JOB_NAME]:
+            raise UsageError(f"{bundle} is not a one-off command")
+        return Job(bundle.name, self._flags, is_array="tasks" in entries[0])
+
+    def _start(self, run: OneOff) -> Job:
+        with Session(self._flags) as session:
+            bundle = one_offs.submit(session, run, _report_ignored)
+        return Job(bundle.name, self._flags, is_array=run.array is not None)
+
+
+class Job:
+    """A submitted command, gang or array. It keeps running if this process exits."""
+
+    def __init__(self, name: str, flags: Flags, *, is_array: bool) -> None:
+        self.name = name
+        """The name of its bundle."""
+        self._bundle = target_named(BUNDLE, name)
+        self._flags = flags
+        self._is_array = is_array
+
+    def __repr__(self) -> str:
+        return f"Job({self.name!r})"
+
+    def wait(self, timeout: float | None = None) -> Result:
+        """Wait until the job has ended, or no node can start it. Failures are returned, not raised.
+
+        Raises TimeoutError after `timeout` seconds, and leaves the job running.
+        """
+        with Session(self._flags) as session:
+            try:
+                jobs = one_offs.await_end(session, self._bundle, Deadline(timeout))
+            except TimeoutError:
+                raise TimeoutError(f"{self._bundle} has not ended after {timeout:g} s") from None
+            if self._is_array:
+                failed = sorted(self._failed_tasks(session, jobs[0]), key=lambda failure: failure.index)
+                return Result((status(jobs[0]).get("tasks") or {}).get("completed", 0), tuple(failed))
+        failed = [_failed_job(rank, job) for rank, job in enumerate(jobs) if status(job)["phase"] != "completed"]
+        return Result(len(jobs) - len(failed), tuple(failed))
+
+    def _failed_tasks(self, session: Session, job: Document) -> Iterator[Failure]:
+        if status(job)["phase"] == "completed":
+            return
+        for task in one_offs.list_tasks(session, self._bundle, "failed"):
+            yield Failure(task["index"], task.get("parameters") or {}, task["result"], _code(task))
+        for task in one_offs.list_tasks(session, self._bundle, "pending"):
+            yield Failure(task["index"], task.get("parameters") or {}, ready(job).message)
+
+    def logs(self, index: int = 0) -> str:
+        """Return the output so far of a task, a rank or the command. Gaps in it are reported on stderr."""
+        job = one_offs.job_of(self._bundle, 0 if self._is_array else index)
+        query = {"task": str(index)} if self._is_array else {"all": "true"}
+        with Session(self._flags) as session:
+            parts = list(stream_output(session, f"{paths.item(job, session.project)}/log", query, {}))
+        for gap in (part for part in parts if isinstance(part, int)):
+            warn(f"{format_bytes(gap) if gap else 'some'} of the output of {job} is no longer available")
+        return b"".join(part for part in parts if isinstance(part, bytes)).decode(errors="backslashreplace")
+
+    def delete(self) -> None:
+        """Stop the job, and delete it with its output."""
+        with Session(self._flags) as session:
+            one_offs.delete(session, self._bundle)
+
+
+def _one_off(command: Sequence[str], options: Options) -> OneOff:
+    if unknown := options.keys() - Options.__annotations__.keys():
+        raise TypeError(f"unknown option {min(unknown)!r}; valid options: {', '.join(Options.__annotations__)}")
+    after = options.get("after", ())
+    for argument, value in (("command", command), ("after", after)):
+        if isinstance(value, str):
+            raise TypeError(f"{argument} must be a list, such as {value.split()!r}")
+    converted = {
+        "send": os.fspath(options.get("send", "")),
+        "after": [earlier.name if isinstance(earlier, Job) else earlier for earlier in after],
+    }
+    fields: Document = {**options, **converted}
+    return OneOff(command, **fields)
+
+
+def _report_ignored(sent: Sent) -> None:
+    if sent.archive.ignored:
+        print_info(f"rmctl: {sent.archive.name}: {sent}")
+
+
+def _failed_job(rank: int, job: Document) -> Failure:
+    return Failure(rank, {}, ready(job).message, _code(status(job).get("lastExit") or {}))
+
+
+def _code(exit_status: Document) -> int | None:
+    return exit_status.get("code") if exit_status.get("cause") == "exited" else None
