@@ -29,6 +29,7 @@ from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_bundle, a_job_entry
@@ -77,9 +78,10 @@ class SingleThreadedServer:
         vcpu: float = 64,
         max_reconciles_per_tx: int = 10**6,
         controllers: Iterable[Any] = CONTROLLERS,
+        open_store: Callable[[Path, Environment], Store] = partial(Store.open, watches=WATCHES),  # noqa: B008
     ) -> None:
         clock = self.clock = SteppedEnvironment()
-        self.store = Store.open(directory, clock, WATCHES)
+        self.store = open_store(directory, clock)
         names = [f"node-{number}" for number in range(nodes)]
         prepare(self.store, names)
         self.fleet = Fleet(self.store)

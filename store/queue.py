@@ -210,6 +210,8 @@ def claim(
     if limit < 1:
         raise ValueError(f"cannot claim {limit} keys: the minimum is 1")
     batch = {Ref(row.kind, row.name, row.project): row for row in _list_ready(tx, lane, limit, skip)}
+    if lease is None:  # the keys are reconciled in this transaction
+        RESOURCES.preload(tx, batch)
     tracked = tx.buffer.numbers
     tracked.update((ref, row.wakes) for ref, row in batch.items())
     for ref, listed in batch.items():

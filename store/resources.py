@@ -59,6 +59,7 @@ KEY_PREFIX = "x-"
 find = RESOURCES.find
 by_uid = RESOURCES.by_uid
 contains = RESOURCES.contains
+preload = RESOURCES.preload
 assume_missing = RESOURCES.assume_missing
 children = RESOURCES.children
 stored_kinds = RESOURCES.kinds

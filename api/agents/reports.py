@@ -222,6 +222,7 @@ def _store_reports(tx: Tx, reports: Sequence[Report | SlotUpdate]) -> list[StopJ
     facts = nodes.facts(tx, reports[0].node)
     if facts is None:
         return [None] * len(reports)
+    resources.preload(tx, (report.instance.uid for report in reports if isinstance(report, Report)))
     results, newest = [], facts.report_seq
     for report in reports:
         if isinstance(report, SlotUpdate):

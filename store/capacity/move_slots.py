@@ -41,6 +41,7 @@ _moving = prepared(
 )
 _remove = prepared(delete(table).where(table.c.uid == bindparam("uid")))
 _by_uid = prepared(select(table).where(table.c.uid == bindparam("uid")))
+_any = prepared(select(table.c.uid).limit(1))
 
 
 def list_related(tx: Tx, pool: str, project: str, bundle: str) -> tuple[MoveSlot, ...]:
@@ -64,7 +65,8 @@ def take(tx: Tx, slot: MoveSlot, max_moving: int) -> None:
 
 def free(tx: Tx, uid: str) -> None:
     """Release a job's slot, and enqueue the jobs that may be waiting for it."""
-    slot = tx.execute(_by_uid, {"uid": uid}).first()
+    has_slots = tx.execute(_any).first() is not None  # unlike a lookup per job, this is usually cached
+    slot = tx.execute(_by_uid, {"uid": uid}).first() if has_slots else None
     if slot is None:
         return
     tx.write(_remove, {"uid": uid})

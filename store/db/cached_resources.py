@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -12,14 +12,17 @@ from sqlalchemy import bindparam, delete, exists, insert, select, update
 
 from rmctl.resources.names import Ref
 from rmctl.store.db.cache import KEY_COLUMNS, AnyResource
+from rmctl.store.db.cached_table import TABLES
 from rmctl.store.db.read_ahead import ReadSet
-from rmctl.store.db.statements import prepared
+from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import applied, labels
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
 T = TypeVar("T")
+Load = tuple[tuple[Statement, dict[str, Any]], Callable[[Sequence[Any]], object]]
+"""A query with its parameters, and the function that caches its rows."""
 CHILDREN, LABELLED = "owned", "labelled"
 """Names of the cached ref lists, keyed by owner UID and by (kind, label key, label value) respectively."""
 _ORDER = attrgetter("kind", "name", "project")
@@ -101,10 +104,48 @@ class CachedResources:
 
     def children(self, tx: Tx, uid: str) -> tuple[AnyResource, ...]:
         children = _peek_all(tx, CHILDREN, uid)
-        if children is None:
-            children = tuple(self.load(tx, row) for row in tx.execute(_by_owner, {"o": uid}))
-            tx.cache.put_list(CHILDREN, uid, tuple(child.ref for child in children))
+        return self._load_children(tx, uid, tx.execute(_by_owner, {"o": uid})) if children is None else children
+
+    def _load_children(self, tx: Tx, uid: str, rows: Iterable[Any]) -> tuple[AnyResource, ...]:
+        children = self._load_each(tx, rows)
+        tx.cache.put_list(CHILDREN, uid, tuple(child.ref for child in children))
         return children
+
+    def preload(self, tx: Tx, keys: Iterable[Ref | str]) -> None:
+        """When pipelining, cache resources by ref or UID in two round trips, rather than in several per resource.
+
+        This includes their owners, their children, and their rows in every cached table. Corrupt rows are left for
+        the code that needs them to report.
+        """
+        if not tx.is_pipelining:
+            return
+        keys = list(dict.fromkeys(keys))
+        self._preload_resources(tx, keys)
+        resources = [resource for key in keys if (resource := self.peek(tx, key)) is not None]
+        cold = [resource for resource in resources if tx.cache.find_list(CHILDREN, resource.uid) is None]
+        loads = [load for resource in cold for load in self._related(tx, resource)]
+        for (_, store), rows in zip(loads, tx.fetch_all([lookup for lookup, _ in loads]), strict=True):
+            with suppress(Corrupt, ValueError):
+                store(rows)
+
+    def _preload_resources(self, tx: Tx, keys: Sequence[Ref | str]) -> None:
+        lookups = [
+            (_by_uid, {"u": key}) if isinstance(key, str) else (_by_ref, _parameters(key))
+            for key in keys
+            if self.peek(tx, key) is None
+        ]
+        for rows in tx.fetch_all(lookups):
+            with suppress(Corrupt):
+                self._load_each(tx, rows)
+
+    def _related(self, tx: Tx, resource: AnyResource) -> Iterator[Load]:
+        uid = resource.uid
+        yield (_by_owner, {"o": uid}), partial(self._load_children, tx, uid)
+        if resource.owner is not None and self.peek(tx, resource.owner) is None:
+            yield (_by_uid, {"u": resource.owner}), partial(self._load_each, tx)
+        for name, cached in TABLES.items():
+            if KEY_COLUMNS[name] == "uid" and cached.peek(tx, uid) is None:
+                yield (cached.first_rows, {"key": uid}), partial(cached.preload, tx, uid)
 
     def has_children(self, tx: Tx, uid: str) -> bool:
         refs = tx.cache.find_list(CHILDREN, uid)
@@ -138,6 +179,9 @@ class CachedResources:
             resource = self._parse(row, None if tx.read_ahead is None else tx.read_ahead.resources.get(row.uid))
             tx.cache.put(resource)
         return resource
+
+    def _load_each(self, tx: Tx, rows: Iterable[Any]) -> tuple[AnyResource, ...]:
+        return tuple(self.load(tx, row) for row in rows)
 
     def load_all(self, tx: Tx, rows: Iterable[Any]) -> tuple[AnyResource, ...]:
         return read_rows(tx, rows, partial(self.load, tx))

@@ -16,6 +16,7 @@ from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.transaction import Tx
 
 T = TypeVar("T")
+MAX_PRELOADED_ROWS = 12
 TABLES: dict[str, CachedTable[Any]] = {}
 
 
@@ -44,6 +45,7 @@ class CachedTable(Generic[T]):
         self._ordered_by_key = set(order_by) <= set(table.primary_key.columns.keys())
         query = select(table).where(key == bindparam("key"), *where).order_by(*(table.c[name] for name in order_by))
         self._query = prepared(query, key=[key.name])
+        self.first_rows = prepared(query.limit(MAX_PRELOADED_ROWS + 1), key=[key.name])
         TABLES[table.name], KEY_COLUMNS[table.name] = self, key.name
 
     def list(self, tx: Tx, key: str) -> tuple[T, ...]:
@@ -52,6 +54,11 @@ class CachedTable(Generic[T]):
             rows = tuple(map(self._parse, tx.execute(self._query, {"key": key})))
             tx.cache.put_list(self._name, key, rows)
         return rows
+
+    def preload(self, tx: Tx, key: str, first_rows: Sequence[Any]) -> None:
+        """Cache a result of the `first_rows` query, unless the list may have more rows."""
+        if len(first_rows) <= min(MAX_PRELOADED_ROWS, self.max_rows):
+            tx.cache.put_list(self._name, key, tuple(map(self._parse, first_rows)))
 
     def peek(self, tx: Tx, key: str) -> tuple[T, ...] | None:
         """Like `list`, but return None on a cache miss, for callers that have a cheaper query to fall back on."""

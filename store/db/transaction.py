@@ -213,13 +213,17 @@ class Tx:
         if (rows := find(query, parameters)) is not None:
             return rows
         lookups = [*(lookup for lookup in prefetches if find(*lookup) is None), (query, parameters)]
-        for lookup in lookups:
-            self.buffer.flush_for(*lookup)
-        queued = [statement.run(self._driver, self._dialect, values) for statement, values in lookups]
-        fetched = [FetchedRows(rows) for rows in reversed(queued)]  # the caller's query first, so it gets its own error
-        for (statement, values), result in zip(reversed(lookups), fetched, strict=True):
+        fetched = self.fetch_all(lookups)
+        for (statement, values), result in zip(lookups, fetched, strict=True):
             self.cache.put_result(statement, values, result)
-        return fetched[0]
+        return fetched[-1]
+
+    def fetch_all(self, lookups: Sequence[tuple[Statement, dict[str, Any]]]) -> list[FetchedRows]:
+        """Run queries without using the cache. When pipelining, they share one round trip."""
+        for query, parameters in lookups:
+            self.buffer.flush_for(query, parameters)
+        queued = [query.run(self._driver, self._dialect, parameters) for query, parameters in lookups]
+        return [FetchedRows(rows) for rows in reversed(queued)][::-1]  # the awaited query must be the last one queued
 
     def _execute_each(self, query: Statement, lookups: Sequence[Lookup]) -> list[list[Any]]:
         for lookup in lookups:
