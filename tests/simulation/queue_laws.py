@@ -41,9 +41,10 @@ class QueueLaws(Laws):
             return
         claim, watcher = note.allocation, self.world.watcher
         self._known.add(claim.id)
-        job = watcher.jobs.get(claim.uid)
-        if job is None or claim.service or not self._comes_from_queue(job):
+        members = self._members(claim.uid)
+        if not members or claim.service or not self._comes_from_queue(members):
             return
+        job = members[0]
         self.world.counts["starts from a queue"] += job.status.queue is not None
         others = [other for other in watcher.allocations.values() if other.id != claim.id]
         for problem in self._problems(job, claim, others, self._policy):
@@ -52,23 +53,32 @@ class QueueLaws(Laws):
     def committed(self, notes: Sequence[object]) -> None:
         self._restarting.clear()
 
-    def _comes_from_queue(self, job: Job) -> bool:
-        """Return False for a restart or a move, which keeps its place."""
-        is_pending = job.status.phase == "pending" and job.status.node is None
-        return is_pending and job.uid not in self._restarting
+    def _members(self, uid: str) -> list[Job]:
+        """Return the job or, for a member of a gang, all members by rank."""
+        jobs = self.world.watcher.jobs
+        job = jobs.get(uid)
+        if job is None or job.spec.gang_size is None:
+            return [] if job is None else [job]
+        members = (other for other in jobs.values() if (other.owner, other.spec.entry) == (job.owner, job.spec.entry))
+        return sorted(members, key=lambda member: member.spec.rank)
+
+    def _comes_from_queue(self, members: list[Job]) -> bool:
+        """Return False for a restart or a move, which keeps its place. An array's further slots come from the queue."""
+        return members[0].is_queued and self._restarting.isdisjoint(member.uid for member in members)
 
     def _problems(self, job: Job, claim: Allocation, others: list[Allocation], policy: QueuePolicy) -> Iterator[str]:
         if not _is_within_limit(job, others, policy):
             yield f"which takes project {job.project} over its limit"
         if job.spec.co_locate_with:
             return
+        is_first = claim.uid == job.uid
         on_node = [other for other in others if other.node == claim.node]
         for rival in self.world.watcher.jobs.values():
             if rival.uid == job.uid or not _is_queued(rival):
                 continue
             if self._intrudes(job, claim, rival, on_node):
                 yield f"inside the nomination of {rival.ref}"
-            if _order(rival, others, policy) < _order(job, others, policy) and self._fits(rival, claim.node, others):
+            if is_first and _order(rival, others, policy) < _order(job, others, policy) and self._fits(rival, claim.node, others):
                 yield f"although {rival.ref} is ahead of it and fits"
 
     def _intrudes(self, job: Job, claim: Allocation, rival: Job, on_node: list[Allocation]) -> bool:

@@ -15,7 +15,6 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.validation import Invalid, parse
-from rmctl.store import changes
 from tests.support.builders import a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import FIXED, ElasticFleet, a_tier, elastic_fleet
@@ -43,11 +42,6 @@ def fleet(tmp_path, clouds) -> Iterator[ElasticFleet]:
 @pytest.fixture
 def pool(fleet):
     return partial(QueueStage, fleet)
-
-
-def revision(fleet: ElasticFleet) -> int:
-    with fleet.store.read() as tx:
-        return changes.head(tx)
 
 
 def problems(fleet: ElasticFleet) -> tuple[set[str], set[str]]:
@@ -424,3 +418,32 @@ def test_a_restarted_server_has_the_same_order_and_nominations(pool, fleet):
     assert state() == before
     stage.finish("a/running")
     assert stage.states("a/large") == ["n1"]
+
+
+def test_a_gang_is_one_entry_with_one_nomination_for_all_its_members(pool, fleet):
+    stage = pool({**BACKFILL, "projects": {"default": {"limits": {"gpu": 12}}}}, nodes=3)
+    for node, seconds in (("n1", 100), ("n2", 200)):
+        stage.submit(f"other/{node}", 2, seconds=seconds, node=node)
+    gangs = {"pair": (4, 2), "over": (2, 7), "never": (3, 4)}
+    planned = stage.plan(**{name: a_gpu_bundle(gpus, gang=True, count=size) for name, (gpus, size) in gangs.items()})
+    for name, (gpus, size) in gangs.items():
+        stage.submit(name, gpus, gang=True, count=size)
+    assert [job.answer for job in planned] == ["queued"] * 2 + ["unschedulable"] * 11
+    assert (stage.states(*gangs), sorted(stage.held("pair"))) == (["Queued", "NoFit", "NoFit"], ["n1", "n3"])
+    assert ready(stage.job("pair"))[1] == f"is queued: {planned[0].sentence}"
+    assert [name for name in problems(fleet)[0] if name.startswith("pair")] == []
+    assert "pair" not in problems(fleet)[1]
+    stage.submit("other/small", 4)
+    stage.finish("other/n1")
+    assert (stage.running("pair"), stage.states("other/small")) == (2, ["Queued"])
+
+
+def test_a_cron_run_keeps_its_place_while_the_job_reports_an_earlier_failure(pool, fleet):
+    stage = pool(BACKFILL)
+    stage.submit("running", 2)
+    stage.submit("nightly", 4, schedule={"cron": "* * * * *", "startWithinSeconds": 60})
+    fleet.wait(lambda: stage.job("nightly").status.schedule.problem and stage.held("nightly"), 200)
+    stage.submit("small")
+    assert stage.states("small") == ["Queued"]
+    stage.finish("running")
+    assert stage.running("nightly") == 1
