@@ -5,10 +5,11 @@ Each function takes one request per member of a gang, or a single request, and l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import accumulate
+from operator import itemgetter
 from typing import NamedTuple
 
 from rmctl.placement.claims import claim_for
@@ -58,8 +59,8 @@ def forecast(
 
 
 def jobs_in_the_way(request: Request, node: NodeView) -> list[Claim]:
-    """Return the claims of the node's jobs that will make room by ending, the most useful first."""
-    related, kinds = request.together | request.separate, {ask.kind for ask in request.devices}
+    """Return the claims of the node's jobs that will free capacity by ending, the most useful first."""
+    kinds = {ask.kind for ask in request.devices}
 
     def usefulness(claim: Claim) -> tuple[bool, int, bool, int, str]:
         held = demand_of_claim(claim, node)
@@ -67,8 +68,14 @@ def jobs_in_the_way(request: Request, node: NodeView) -> list[Claim]:
         devices = sum(held[kind] for kind in kinds)
         return not blocks, -devices, claim.end is None, -claim.amounts.capacity_milli, claim.allocation
 
+    return sorted(_unrelated_jobs(request, node), key=usefulness)
+
+
+def _unrelated_jobs(request: Request, node: NodeView) -> Iterator[Claim]:
+    """Yield the claims of jobs outside reservations, other than the siblings that the request must join or avoid."""
+    related = request.together | request.separate
     jobs = (claim for claim in node.claims.values() if not (claim.service or claim.nominated or claim.reservation))
-    return sorted((claim for claim in jobs if claim.owner not in related), key=usefulness)
+    return (claim for claim in jobs if claim.owner not in related)
 
 
 def _with_its_group(request: Request) -> Request:
@@ -109,7 +116,7 @@ def _after_fewest_jobs(requests: Sequence[Request], fleet: FleetView, policy: Po
 
 def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPolicy) -> Answer:
     """Choose the node with the fewest jobs to wait for, and on it the devices that are free or become free first."""
-    for node in sorted(_candidates(request, fleet), key=lambda node: (_estimate_waits(request, node), node.name)):
+    for node in _by_fewest_waits(request, _candidates(request, fleet)):
         jobs = [claim.allocation for claim in jobs_in_the_way(request, node)]
         if not may_host_with_devices(request, _without(node, jobs)):
             continue
@@ -122,9 +129,20 @@ def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPol
     return NO_NODE
 
 
+def _by_fewest_waits(request: Request, nodes: Sequence[NodeView]) -> Iterator[NodeView]:
+    """Yield the nodes in order. A single job to wait for cannot be beaten, so small requests rarely scan the pool."""
+    remaining = []
+    for node in nodes:
+        if (waits := _estimate_waits(request, node)) <= 1:
+            yield node
+        else:
+            remaining.append((waits, node))
+    yield from (node for _, node in sorted(remaining, key=itemgetter(0)))
+
+
 def _estimate_waits(request: Request, node: NodeView) -> int:
     """Return how many of the node's jobs must end at least, judging by amounts alone."""
-    jobs = [demand_of_claim(claim, node) for claim in jobs_in_the_way(request, node)]
+    jobs = [demand_of_claim(claim, node) for claim in _unrelated_jobs(request, node)]
     if request.exclusive:
         return len(jobs)
     free = demand_of_claim(Claim("", node.name, "", node.free, devices=_free_devices(node)), node)

@@ -21,14 +21,13 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.progress import QUEUED
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 
 MAX_REFRESHED = 64
 """The largest backlog in which every entry is reconciled after a round of offers, to refresh its status message."""
-NOMINEE_REASONS = (QUEUED, "Starting")
-"""The Ready reasons with which a stored nomination applies. A paused job, for example, holds nothing."""
+FROZEN_REASONS = ("Paused", "ReconcileFailed")
+"""The Ready reasons of an entry that cannot take any capacity, so that nothing is held or released for it."""
 Pending = Job | Reservation
 Rank = tuple[Any, ...]
 """A sort key that begins with the two elements of `_rank` that outweigh a project's share."""
@@ -173,7 +172,7 @@ class Backlog:
 
     def _contender(self, resource: Pending) -> Contender:
         queued, backfills = resource.status.queue, self.policy is not None and self.policy.backfill
-        applies = queued is not None and backfills and _reason(resource) in NOMINEE_REASONS
+        applies = queued is not None and backfills and _reason(resource) not in FROZEN_REASONS
         family = family_of(resource.project, resource.spec) if isinstance(resource, Job) else resource.uid
         nomination = queued.nomination if queued is not None and applies else None
         return Contender(resource.uid, resource.ref, priority_of(resource), family, nomination)
@@ -235,7 +234,7 @@ class Backlog:
         def key(other: Entry) -> Rank:
             return order(other.rank, other.resource.project)
 
-        queued = [shape for shape in self._shapes.values() if _reason(shape[0].resource) == QUEUED]
+        queued = [shape for shape in self._shapes.values() if shape[0].resource.status.queue is not None]
         return 1 + sum(bisect_left(shape, key(entry), key=key) for shape in queued), sum(map(len, queued))
 
     def count_jobs(self) -> tuple[Counter[str], int]:
@@ -243,7 +242,7 @@ class Backlog:
         queued, unschedulable = Counter[str](), 0
         for shape in self._shapes.values():
             head = shape[0].resource
-            if isinstance(head, Job) and _reason(head) == QUEUED:
+            if isinstance(head, Job) and head.status.queue is not None:
                 queued[head.project] += len(shape)
             elif isinstance(head, Job) and _is_unschedulable(head):
                 unschedulable += len(shape)
@@ -382,7 +381,9 @@ def _is_unschedulable(resource: Pending) -> bool:
 
 def _lacks_capacity(resource: Pending) -> bool:
     """Return True if the entry's last placement failed, or if it is a running array that needs more slots."""
-    return resource.status.phase != "pending" or _reason(resource) == QUEUED or _is_unschedulable(resource)
+    status = resource.status
+    has_missed = status.phase != "pending" or status.queue is not None or _is_unschedulable(resource)
+    return has_missed and _reason(resource) not in FROZEN_REASONS
 
 
 def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Request | None]:
@@ -393,9 +394,9 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
     waiting. An array that has slots and needs more has a shape of its own.
     """
     status = job.status
-    state = (_reason(job), status.data_node)
+    state = (_reason(job), status.data_node, status.queue is None)
     unschedulable = conditions.find(status.conditions, "Unschedulable")
-    has_missed = state[0] == QUEUED or (unschedulable is not None and unschedulable.reason != "NoPool")
+    has_missed = status.queue is not None or (unschedulable is not None and unschedulable.reason != "NoPool")
     is_growing = status.phase != "pending"
     if not is_growing and (not has_missed or status.observed_generation != job.generation):
         return state, None

@@ -29,7 +29,7 @@ from rmctl.controllers.planning.dependency_preview import claims_of, describe_wa
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_position
-from rmctl.controllers.planning.queue_preview import check_job, job_turn
+from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.controllers.supply import Supply
@@ -193,6 +193,10 @@ def preview(
             if placed[member.key].answer not in NOT_PLACED:
                 sentence = f"its gang is placed as a whole, and {misfit.job} does not fit"
                 placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.answer)
+        specs = [SiblingSpec(Ref("job", member.key.wire, bundle.project), member.spec) for member in members]
+        if waiting := check_gang(reader, planned, specs, change.jobs.get(members[0].key.wire)):
+            for member in members:
+                placed[member.key] = replace(placed[member.key], sentence=waiting.reason, answer=waiting.answer)
     return tuple(
         replace(
             placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))
@@ -305,7 +309,7 @@ def _placed(
     with view.with_claims([] if turn is None or allocated else turn.held_claims()):
         _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
     kept_running = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
-    if turn is not None and (waiting := check_job(reader, planned, turn, request, policy, placed, job)):
+    if turn is not None and (waiting := check_job(reader, planned, turn, desired.spec, request, policy, placed)):
         return Preview(name, None, None, waiting.reason, waiting.answer, tree=trace_text, warnings=kept_running)
     if placed is not None and machine is not None:
         placed = placed._replace(node=planned.add(pool, machine, reader).name)

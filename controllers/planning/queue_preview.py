@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.backlog import priority_of
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Contender, TooLarge, Turn, family_of, total_demand
 from rmctl.controllers.fleet.view import claim_of
+from rmctl.controllers.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.queue_messages import describe_queued
 from rmctl.placement import Placed, PoolPolicy, Request
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -42,30 +45,53 @@ def check_job(
     reader: FleetReader,
     planned: PlannedFleet,
     turn: Turn,
+    spec: JobSpec,
     request: Request,
     policy: PoolPolicy,
     placed: Placed | None,
-    job: Job | None,
 ) -> Waiting | None:
-    """Return why the queue would hold the job back, or None if the placer's result stands."""
-    current = () if job is None else reader.allocations(uid=job.uid)
+    """Return why the queue would hold the job back, or None if the placer's result stands.
+
+    Nothing is held for a job that waits outside the queue: one that is still running with its old spec, has
+    dependencies, or is only a part of a gang.
+    """
+    current = reader.allocations(uid=turn.contender.uid)
     replaced = total_demand(map(claim_of, current), planned.view)
     inside = None if placed is None else placed.reservation
-    match turn.check([request], planned.view, policy, fits=placed is not None, inside=inside, replaced=replaced):
-        case QueueStatus() as status:
-            return Waiting("queued", enqueue(planned, request.pool, turn, status, is_running=bool(current)))
-        case TooLarge(message=message):
-            return Waiting("unschedulable", message)
-        case _:
-            return None
+    verdict = turn.check([request], planned.view, policy, fits=placed is not None, inside=inside, replaced=replaced)
+    return _waiting(planned, spec.pool, turn, verdict, may_hold=not (current or spec.after or spec.gang_size))
 
 
-def enqueue(planned: PlannedFleet, pool: str, turn: Turn, status: QueueStatus, *, is_running: bool) -> str:
-    """Add the contender's nomination to the plan, and return what it would wait for.
+def check_gang(
+    reader: FleetReader, planned: PlannedFleet, members: Sequence[SiblingSpec], leader: Job | None
+) -> Waiting | None:
+    """Return what a gang that does not fit now would wait for, or None if its pool does not exist or has no `queue`."""
+    ref, spec = members[0]
+    pool = reader.by_name(Pool, spec.pool)
+    turn = None if pool is None else job_turn(reader, planned, pool, ref, spec, leader)
+    if pool is None or turn is None:
+        return None
+    requests = [
+        request_for(*member, [other for other in members if other is not member], planned.view, now=reader.now)
+        for member in members
+    ]
+    policy = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader)).policy
+    verdict = turn.check(requests, planned.view, policy, fits=False)
+    never = Waiting("unschedulable", f"its gang of {len(members)} would not fit even if the pool were empty")
+    return _waiting(planned, pool.name, turn, verdict, may_hold=not spec.after) or never
 
-    A contender that is still running with its old spec waits outside the queue, so nothing is held for it.
-    """
-    status = QueueStatus(limit=status.limit) if is_running else status
+
+def _waiting(
+    planned: PlannedFleet, pool: str, turn: Turn, verdict: QueueStatus | TooLarge | None, *, may_hold: bool
+) -> Waiting | None:
+    if isinstance(verdict, QueueStatus):
+        return Waiting("queued", enqueue(planned, pool, turn, verdict, may_hold=may_hold))
+    return None if verdict is None else Waiting("unschedulable", verdict.message)
+
+
+def enqueue(planned: PlannedFleet, pool: str, turn: Turn, status: QueueStatus, *, may_hold: bool) -> str:
+    """Return what the contender would wait for and, with `may_hold`, add its nomination to the plan."""
+    status = status if may_hold else QueueStatus(limit=status.limit)
     nominees = [nominee for nominee in planned.nominees[pool] if nominee.uid != turn.contender.uid]
     added = [] if status.nomination is None else [turn.contender._replace(nomination=status.nomination)]
     planned.nominees[pool] = nominees + added

@@ -66,7 +66,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, planned: Pl
     if isinstance(verdict, TooLarge):
         return _does_not_fit(verdict.message)
     if turn is not None and verdict is not None and (verdict.limit or not resource.spec.preempts):
-        reason = enqueue(planned, pool.name, turn, verdict, is_running=bool(held))
+        reason = enqueue(planned, pool.name, turn, verdict, may_hold=not held)
         return result | _does_not_fit(reason) | {"queued": True}
     if members:
         for claim in allocation_ids:

@@ -9,6 +9,7 @@ from tests.simulation.dependency_laws import DependencyLaws
 from tests.simulation.gang_laws import GangLaws
 from tests.simulation.laws import Laws
 from tests.simulation.mix import Mix
+from tests.simulation.queue_laws import QueueLaws
 from tests.simulation.time_limit_laws import TimeLimitLaws
 
 LAWS: tuple[type[Laws], ...] = (
@@ -17,6 +18,7 @@ LAWS: tuple[type[Laws], ...] = (
     GangLaws,
     BlobLaws,
     ArrayLaws,
+    QueueLaws,
 )  # fmt: skip
 
 

@@ -34,7 +34,7 @@ DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
 STABLE_REASONS = frozenset(
-    {"WaitingForReservation", "Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"}
+    {"WaitingForReservation", "Running", "Completed", "Dormant", "NoFit", "Queued", "Dropped", "Broken", "Scheduled"}
 )
 """Ready reasons that a job may keep indefinitely."""
 RESTARTING_REASONS = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
@@ -47,6 +47,7 @@ STABLE_BUNDLE_REASONS = frozenset(
         "Completed",
         "Dormant",
         "NoFit",
+        "Queued",
         "Broken",
         "JobDropped",
         "RollingOut",
@@ -112,7 +113,7 @@ class FinalChecks:
                 decision = self._decision(tx, server, stored)
                 if machines_of(decision):
                     continue  # no event signals that cloud capacity is back, so the job polls
-                if _reason(stored) == "NoFit" and _would_change(tx, stored, decision):
+                if _reason(stored) in ("NoFit", "Queued") and _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
                     if now - since > ENQUEUE_TIMEOUT_SECONDS:
                         left = row.available_at - tx.now
@@ -206,6 +207,8 @@ class FinalChecks:
         waiting = [sorted(jobs) for fleet in (cached, loaded) for jobs in ([j.uid for j in fleet.backlog("local")],)]
         if waiting[0] != waiting[1]:
             yield f"the fleet view has {waiting[0]} waiting, the store {waiting[1]}"
+        if _queue(cached, tx.now) != _queue(loaded, tx.now):
+            yield f"the queue is {_queue(cached, tx.now)}, but a restarted server's is {_queue(loaded, tx.now)}"
 
     def _open_decisions(self, tx: Tx, server: SimServer, resource: AnyResource) -> Iterator[str]:
         """Another reconcile must be a no-op, and a requested requeue must be in the queue."""
@@ -279,6 +282,12 @@ def _job(job: AnyResource, running: list[str], nodes: set[str]) -> Iterator[str]
     wanted = [job.status.instance_id] if ready.reason == "Running" else []
     if running != wanted and (steady or len(running) > 1):
         yield f"{job.ref} is {ready.reason}: expected {wanted} to be running, found {running}"
+
+
+def _queue(fleet: Fleet, now: float) -> tuple[object, ...]:
+    """Return each entry's position, and the nominations."""
+    backlog = fleet.backlog("local")
+    return {entry.ref: backlog.position(entry.uid, now) for entry in backlog}, backlog.nominees
 
 
 def _difference(cached: Fleet, loaded: Fleet) -> str:

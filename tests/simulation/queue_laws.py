@@ -78,7 +78,11 @@ class QueueLaws(Laws):
                 continue
             if self._intrudes(job, claim, rival, on_node):
                 yield f"inside the nomination of {rival.ref}"
-            if is_first and _order(rival, others, policy) < _order(job, others, policy) and self._fits(rival, claim.node, others):
+            if (
+                is_first
+                and _order(rival, others, policy) < _order(job, others, policy)
+                and self._fits(rival, claim.node, others)
+            ):
                 yield f"although {rival.ref} is ahead of it and fits"
 
     def _intrudes(self, job: Job, claim: Allocation, rival: Job, on_node: list[Allocation]) -> bool:

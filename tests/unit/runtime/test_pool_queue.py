@@ -15,9 +15,10 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.validation import Invalid, parse
+from tests.support.array_fleet import ArrayFleet, array_fleet
 from tests.support.builders import a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import FIXED, ElasticFleet, a_tier, elastic_fleet
+from tests.support.elastic_fleet import FIXED, ElasticFleet, a_tier
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
 BACKFILL = {"backfill": True}
@@ -34,8 +35,8 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 
 @pytest.fixture
-def fleet(tmp_path, clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as instance:
+def fleet(tmp_path, clouds) -> Iterator[ArrayFleet]:
+    with array_fleet(tmp_path, clouds) as instance:
         yield instance
 
 
@@ -435,7 +436,8 @@ def test_a_gang_is_one_entry_with_one_nomination_for_all_its_members(pool, fleet
     assert "pair" not in problems(fleet)[1]
     stage.submit("other/small", 4)
     stage.finish("other/n1")
-    assert (stage.running("pair"), stage.states("other/small")) == (2, ["Queued"])
+    assert [job.status.node for job in stage.jobs("pair")] in (["n1", "n3"], ["n3", "n1"]), stage.jobs("pair")[0].status
+    assert stage.states("other/small") == ["Queued"]
 
 
 def test_a_cron_run_keeps_its_place_while_the_job_reports_an_earlier_failure(pool, fleet):
@@ -447,3 +449,14 @@ def test_a_cron_run_keeps_its_place_while_the_job_reports_an_earlier_failure(poo
     assert stage.states("small") == ["Queued"]
     stage.finish("running")
     assert stage.running("nightly") == 1
+
+
+def test_arrays_share_freed_capacity_by_weight(pool, fleet):
+    stage = pool({"fairShare": True, "projects": {"b": {"weight": 3}}}, gpus=8)
+    fleet.hold_tasks()
+    stage.submit("running", 8)
+    for name in ("a/sweep", "b/sweep"):
+        stage.submit(name, tasks=100)
+    stage.finish("running")
+    fleet.advance(2)
+    assert [stage.job(name).status.tasks.slots for name in ("a/sweep", "b/sweep")] == [2, 6]
