@@ -171,7 +171,9 @@ class FleetReader(Reader):
     def unbooked_reservations(self, pool: str, project: str) -> Sequence[Reservation]:
         """Return the project's reservations in this pool that are waiting for their first booking, by name."""
         unbooked = (
-            other for other in self._fleet.unbooked.values() if (other.spec.pool, other.project) == (pool, project)
+            other
+            for other in tuple(self._fleet.unbooked.values())
+            if (other.spec.pool, other.project) == (pool, project)
         )
         return sorted(unbooked, key=lambda reservation: reservation.name)
 

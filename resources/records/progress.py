@@ -18,8 +18,8 @@ A partial drain is not finished, because its node stays cordoned until an operat
 interruption whose jobs have moved, because the instance still exists.
 """
 IN_PROGRESS: Mapping[str, frozenset[str]] = {
-    "job": frozenset({QUEUED, "WaitingForJob", "WaitingForGang"}),
-    "bundle": frozenset({QUEUED, "WaitingForJob"}),
+    "job": frozenset({QUEUED, "WaitingForJob", "WaitingForGang", "WaitingForReservation"}),
+    "bundle": frozenset({QUEUED, "WaitingForJob", "WaitingForReservation"}),
     "reservation": frozenset({"NotYet", QUEUED}),
     "migration": frozenset(
         {"Pending", "Placing", "Preparing", "StartingTarget", "AwaitingTarget", "Cutover", "StoppingSource"}

@@ -66,6 +66,15 @@ async def test_a_container_gets_the_jobs_environment_and_working_directory(world
     assert site.podman("ps", "--all", "--quiet") == ""
 
 
+async def test_a_container_is_stopped_and_removed_at_its_time_limit(world: World, site: Site):
+    await world.agent(engine=f"unix:{site.socket}")
+    job = a_job(world, site, LOOP, timeLimitSeconds=1)
+    await start(world, job)
+    ended = await world.state(job, "exited")
+    assert (ended.cause, ended.reason) == ("timeLimit", "exceeded its time limit of 1s")
+    assert site.podman("ps", "--all", "--quiet") == ""
+
+
 async def test_a_container_survives_an_agent_restart_and_stops_gracefully(world: World, site: Site):
     agent = await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, LOOP)

@@ -98,7 +98,7 @@ class SimAgent:
             if process.alive and not process.running:
                 del self.machine.processes[process.facts.id]
                 self.world.watcher.moves.ended.add(process.facts.id)
-                if process.facts.state == "starting":
+                if process.facts.state == "starting" or process.command.spec.gang_size:
                     self.world.watcher.ended(process)
         for process in self.machine.processes.values():
             if process.alive or not process.exit_acknowledged:
@@ -129,6 +129,9 @@ class SimAgent:
         self.kill()
         self.machine.reboot(clean=clean and not wiped)
         if wiped:
+            for process in self.machine.processes.values():
+                if process.alive and process.command.spec.gang_size:  # the rest of its gang may have started
+                    self.world.watcher.ended(process)
             self._journal.clear()
             self._stopped.clear()
             self._reports.clear()

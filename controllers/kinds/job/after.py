@@ -98,12 +98,13 @@ def _has_progressed(before: Job, after: Job) -> bool:
     return progress_of(before) != progress_of(after)
 
 
-def _has_other_jobs(before: Bundle, after: Bundle) -> bool:
+def _has_updated_jobs(before: Bundle, after: Bundle) -> bool:
+    """Return True if the set of jobs that have the bundle's current spec may have changed."""
     old, new = before.status, after.status
     return (old.observed_generation, old.held, old.templates) != (new.observed_generation, new.held, new.templates)
 
 
 WATCHES = (
     Watches(Job, _waiting_for_job, on=("status",), when=_has_progressed),
-    Watches(Bundle, _waiting_for_bundle, on=("status", "removal"), when=_has_other_jobs),
+    Watches(Bundle, _waiting_for_bundle, on=("status", "removal"), when=_has_updated_jobs),
 )

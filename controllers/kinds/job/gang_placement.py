@@ -10,14 +10,15 @@ from rmctl.controllers.kinds.job import gang, instances, launches, placement, qu
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.kinds.job.placer import claim_for, placement_event, placement_request
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.provisioner import GangAssignment, Provisioner
-from rmctl.placement import FleetView, Request
+from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.trace import summary
+from rmctl.placement.nomination import fits_when_empty
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, Refusal
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed
@@ -47,6 +48,7 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         return _wait(builder, f"is waiting for its gang: {display_name(late)} must {action} first", may_hold=True)
     if job.spec.rank > 0:
         return _wait(builder, f"is waiting for its gang to be scheduled by {display_name(others[0])}", may_hold=True)
+    builder = builder.with_status(refusals=_shared_refusals(builder, others))
     members = [_member(builder, other) for other in (changed(job, status=builder.status), *others)]
     if job.is_held_back and not any(member.held for member in members):
         return placement.join_backlog(_with_original_age(builder))
@@ -76,11 +78,22 @@ def _with_original_age(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(waiting_since=builder.status.gang.queued_at)
 
 
+def _shared_refusals(builder: DecisionBuilder, others: Sequence[Job]) -> tuple[Refusal, ...]:
+    """Return each node's latest rejection of any member, since all run the same program. A restart clears them."""
+    statuses = (builder.status, *(other.status for other in others))
+    since = max(status.gang.queued_at for status in statuses if status.gang is not None)
+    refusals = (
+        refusal for status in statuses for refusal in known_refusals(status, builder.now) if refusal.at >= since
+    )
+    latest = {refusal.node: refusal for refusal in sorted(refusals, key=lambda refusal: refusal.at)}
+    return tuple(latest.values())
+
+
 def _member(leader: DecisionBuilder, job: Job) -> Member:
     """Build a member's view of the gang. Unlike a single job, it does not avoid the node on which it failed."""
     view, owner = leader.view, owner_of(job.ref)
     everyone = (Sibling(leader.job.ref, SiblingSpec(leader.job.ref, leader.job.spec)), *view.siblings)
-    status = updated(job.status, plans=leader.status.plans)
+    status = updated(job.status, plans=leader.status.plans, refusals=leader.status.refusals)
     status = status if status.excluded_cause == "refused" else updated(status, **NO_EXCLUSION)
     nodes = filter(None, map(view.fleet.node, view.fleet.nodes_of(owner)))
     held = {name: node.name for node in nodes for name, claim in node.claims.items() if claim.owner == owner}
@@ -109,13 +122,14 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         verdict = queueing.check(
             builder, requests, fleet, provisioner.policy, next(iter(assignment.gang.members), None)
         )
+        is_stuck = not assignment.gang.members and _lacks_program(builder, requests, fleet, provisioner.policy)
     if verdict is not None:
         return placement.report_verdict(_with_original_age(released), verdict)
     assert assignment.gang.plan is not None
     payload = summary(assignment.gang.plan, provisioner.policy.ranking).to_dict()
     if not assignment.gang.members:
         problem = f"its gang of {len(members)} does not fit: {assignment.gang.reason}"
-        return placement.report_no_fit(_with_original_age(released), payload, problem)
+        return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
     claims = [
         claim_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))
         for member, placed in zip(members, assignment.gang.members, strict=True)
@@ -137,6 +151,13 @@ def _request(member: DecisionBuilder, fleet: FleetView) -> Request:
     lacking = {refusal.node for refusal in status.refusals} | member.facts.excluded.keys()
     chances = {node for node in (status.excluded_node,) if node is not None and node not in lacking}
     return changed(request, second_chance=request.second_chance | chances)
+
+
+def _lacks_program(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
+    """Return True if only the nodes that rejected a start keep the gang from ever fitting, so waiting will not help."""
+    if not builder.status.refusals or builder.view.unheard or fits_when_empty(requests, fleet, policy):
+        return False
+    return fits_when_empty([changed(request, excluded={}) for request in requests], fleet, policy)
 
 
 def _assign(

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
-from rmctl.resources.names import Ref
+from rmctl.resources.names import JobKey, Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -19,22 +20,27 @@ RECHECK_SECONDS = 30.0
 
 
 def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
-    """Return the decision for a job whose reservation is due but has never been booked, or None if it has no such.
+    """Return the decision for a job that must wait for its reservation, or None if it may be scheduled.
 
     A job that is restarting does not wait, so a new reservation cannot keep a service down.
     """
     job, now = builder.job, builder.now
     if not builder.view.unbooked or builder.ended_claims or builder.status.owes_restart:
         return None
-    due = (other for other in builder.view.unbooked if other.spec.start is None or other.spec.start <= now)
-    own = (other for other in due if other.spec.holder in (job.spec.bundle, display_name(job)))
-    reservation = next((other for other in own if _is_useful(other.spec, job.spec)), None)
+    reservation = find_awaited(builder.view.unbooked, job.spec, now)
     if reservation is None:
         return None
     ready = condition("Ready", False, "WaitingForReservation", f"is waiting for {reservation.ref} to be booked")
     waiting = builder.without_instance().with_status(phase="pending").blocked_by(ready.reason, str(reservation.ref))
     waiting = waiting.adding(enqueue=(reservation.ref,) if reservation.status.priority != job.spec.priority else ())
     return waiting.report(ready, next_reconcile=now + RECHECK_SECONDS)
+
+
+def find_awaited(unbooked: Iterable[Reservation], job: JobSpec, now: float) -> Reservation | None:
+    """Return the first of these unbooked reservations that is due, is held for the job, and is of use to it."""
+    holders = (job.bundle, JobKey(job.bundle, job.role, job.job_name).display_name)
+    due = (other for other in unbooked if other.spec.start is None or other.spec.start <= now)
+    return next((other for other in due if other.spec.holder in holders and _is_useful(other.spec, job)), None)
 
 
 def _is_useful(reservation: ReservationSpec, job: JobSpec) -> bool:

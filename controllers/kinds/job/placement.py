@@ -305,8 +305,11 @@ def report_verdict(builder: DecisionBuilder, verdict: QueueStatus | TooLarge) ->
     return _not_placed(builder, payload, _Failure(OVER_LIMIT, "ProjectLimit", verdict.message))
 
 
-def report_no_fit(builder: DecisionBuilder, payload: Mapping[str, object], problem: str) -> DecisionBuilder:
-    return _not_placed(builder, payload, _Failure(NO_CAPACITY, "NoFit", problem))
+def report_no_fit(
+    builder: DecisionBuilder, payload: Mapping[str, object], problem: str, *, stuck: bool
+) -> DecisionBuilder:
+    """Report that no node fits. `stuck` means that the nodes that would fit have rejected the job's start."""
+    return _not_placed(builder, payload, _Failure(NO_CAPACITY, "NoFit", problem, stuck))
 
 
 def queued(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:

@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
-from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.kinds import BUNDLE, NODE
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import READY, CreatedGoal, DeletedGoal, Goal, WaitTracker
+from rmctl.cli.client.waiting import COMPLETED, READY, CreatedGoal, DeletedGoal, Goal, WaitTracker, goal_for, parse_goal
 from rmctl.cli.client.watching import Deadline, WatchChange
+from rmctl.cli.errors import UsageError
 from rmctl.cli.views.summary import summary_from_condition
 from rmctl.cli.views.wire import name
 from tests.support.cli_objects import a_bundle, a_job
@@ -60,6 +61,22 @@ def test_progress_for_a_deletion_includes_its_blocker(capsys: pytest.CaptureFixt
 def test_a_server_that_reports_no_blocker_gets_no_hint(capsys: pytest.CaptureFixture[str]) -> None:
     wait_after(READY, job_change(*NO_NODES))
     assert capsys.readouterr().err == f"job/hello/primary/web  NoFit: {NO_NODES[2]}\n"
+
+
+def test_waiting_for_completion_continues_while_the_bundle_is_running() -> None:
+    running = bundle_change("True", "AllRunning", "1 of 1 job running")
+    assert wait_after(COMPLETED, running).pending
+    assert not wait_after(COMPLETED, running, bundle_change("True", "Completed", "job completed")).pending
+
+
+@pytest.mark.parametrize("text", ["completed", "condition=Complete", "condition=complete", "condition=Completed"])
+def test_every_spelling_of_completion_is_the_same_goal(text: str) -> None:
+    assert goal_for(parse_goal(text), [Target(BUNDLE, "hello")]) == COMPLETED
+
+
+def test_only_bundles_and_jobs_complete() -> None:
+    with pytest.raises(UsageError, match="node/a: --for=completed applies only to bundles and jobs"):
+        goal_for(COMPLETED, [Target(NODE, "a")])
 
 
 def test_waiting_for_creation_continues_after_an_empty_list() -> None:

@@ -150,6 +150,15 @@ def test_a_job_whose_address_its_dependency_needs_is_placed_first(fleet: Elastic
     assert (fleet.get(B).status.phase, holders(fleet)) == ("dropped", [])
 
 
+def test_a_job_that_was_placed_early_does_not_hold_up_a_drain(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/p", a_bundle(step("b", after={"q/a": "completed"}), step("a", env={"B": "${job.b.address}"})))
+    fleet.exit(A, 0)
+    fleet.join("n2")
+    fleet.apply("drain/n1", {"node": "n1", "whenEmpty": "keep"})
+    fleet.advance(2)
+    assert (fleet.get("drain/n1").status.phase, fleet.get(B).status.node) == ("done", "n2")
+
+
 def test_a_job_waits_for_a_missing_bundle_and_then_postpones_its_deletion(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/p", a_bundle(step("a"), step("b", after={"q/a": "completed", "a": "completed"})))
     fleet.exit(A, 0)

@@ -98,6 +98,39 @@ def test_a_gang_avoids_a_node_that_rejects_a_member(fleet: ElasticFleet) -> None
     assert (nodes_held(fleet), fleet.get(LEADER).status.restarts.failed) == (["n2", "n3"], 0)
 
 
+def test_a_gang_whose_image_no_node_can_pull_stalls_until_it_is_restarted(fleet: ElasticFleet) -> None:
+    fleet.refusal = lambda _agent, _start: Rejected("no such image", NO_IMAGE)
+    fleet.apply("bundle/g", a_gang())
+    fleet.wait(lambda: fleet.condition("bundle/g", "Stalled"), 30)
+    assert (fleet.condition(LEADER, "Stalled")[0], nodes_held(fleet)) == ("NoImage", [])
+    fleet.refusal = lambda _agent, _start: None
+    fleet.advance(1)
+    fleet.apply(LEADER, {"restartedAt": rfc3339(fleet.clock.time)})
+    fleet.wait(fleet.is_running, 10)
+
+
+def test_a_drain_lets_a_gang_finish_and_a_forced_drain_moves_it_as_a_whole(fleet: ElasticFleet) -> None:
+    first, second = running(fleet)
+    fleet.apply(f"drain/{second}", {"node": second, "force": True, "timeoutMs": 20_000, "whenEmpty": "keep"})
+    fleet.advance(19)
+    assert states(fleet) == [("running", 1, first), ("running", 1, second)]
+    fleet.advance(2)
+    (third,) = {"n1", "n2", "n3"} - {first, second}
+    assert states(fleet) == [("running", 2, first), ("running", 2, third)]
+
+
+def test_a_queued_gang_collects_nodes_that_smaller_jobs_would_take(fleet: ElasticFleet) -> None:
+    whole_node = a_bundle(a_job_entry(requirements={"requiredCapacity": 2}))
+    fleet.apply("pool/local", {"queue": {"backfill": True}})
+    for name, bundle in (("x", whole_node), ("y", whole_node), ("g", a_gang(3)), ("later", whole_node)):
+        fleet.apply(f"bundle/{name}", bundle)
+        fleet.advance(1)
+    fleet.delete("bundle/x")
+    assert (fleet.condition(LEADER)[0], nodes_held(fleet), nodes_held(fleet, "later")) == ("Queued", [], [])
+    fleet.delete("bundle/y")
+    assert nodes_held(fleet) == ["n1", "n2", "n3"]
+
+
 def test_a_failure_restarts_every_member_in_place_and_counts_once(fleet: ElasticFleet) -> None:
     first, second = running(fleet)
     fleet.apply("bundle/other", a_gang())
@@ -227,6 +260,9 @@ def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet
     reserve_busy_fleet(fleet)
     fleet.apply("bundle/g", a_bundle(a_job_entry()))
     fleet.delete("bundle/x")
-    assert nodes_held(fleet) == []
+    bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
+    with fleet.store.read() as tx:
+        (planned,) = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
+    assert (nodes_held(fleet), planned.job) == ([], "g/primary/web")
     fleet.delete("reservation/g")
     assert fleet.is_running()
