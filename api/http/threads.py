@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -119,7 +120,7 @@ class Threads:
         self._store = store
         self._readers = ThreadPoolExecutor(READER_THREADS, "http-read")
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "http-write")
-        self._groups = WriteGroups(self._write_all)
+        self._groups: dict[asyncio.AbstractEventLoop, WriteGroups] = defaultdict(lambda: WriteGroups(self._write_all))
         self._dry_runs = _DraftPool(store, "http-plan")
         self._prevalidations = _DraftPool(store, "http-rehearse")
         """Separate from the dry-run pool, so that viewers cannot delay real writes."""
@@ -156,7 +157,7 @@ class Threads:
     async def _write_grouped(self, fn: Callable[[Tx], T]) -> T:
         """A write that has to evaluate a definition file leaves its group, so that the others do not wait for it."""
         try:
-            return cast("T", await self._groups.store(fn))
+            return cast("T", await self._groups[asyncio.get_running_loop()].store(fn))
         except Unresolved as unresolved:
             await self.run_writing(unresolved.resolve)
         return await self.run_writing(partial(_write_resolved, self._store.write, fn))
@@ -170,7 +171,9 @@ class Threads:
         return await await_write(self._store, asyncio.get_running_loop().run_in_executor(self._writers, call))
 
     def close(self) -> None:
-        self._groups.close()
+        for loop, groups in self._groups.items():
+            with suppress(RuntimeError):  # the event loop is already closed
+                loop.call_soon_threadsafe(groups.close)
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()
