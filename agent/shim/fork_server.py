@@ -37,15 +37,14 @@ class ProcessTitle:
     """This process's command line, which `ps` shows. A title cannot be longer than the original arguments."""
 
     def __init__(self) -> None:
-        start, end = map(int, read_stat_fields("self")[45:47])  # both are 0 in some sandboxes
-        self._memory = memoryview((ctypes.c_char * (end - start)).from_address(start)).cast("B")
+        self._start, end = map(int, read_stat_fields("self")[45:47])
+        self._size = end - self._start  # 0 in sandboxes that do not reveal the addresses
 
     def set(self, name: bytes, argument: bytes = b"") -> None:
         """Replace the command line. An argument that does not fit loses its beginning."""
-        size = len(self._memory)
-        available = size - len(name) - 2
+        available = self._size - len(name) - 2
         if available > 0:
-            self._memory[:] = (name + b"\0" + argument[-available:]).ljust(size, b"\0")
+            ctypes.memmove(self._start, (name + b"\0" + argument[-available:]).ljust(self._size, b"\0"), self._size)
 
 
 def serve(main: Callable[[str], int]) -> None:
