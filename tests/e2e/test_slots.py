@@ -5,22 +5,17 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sys
-import uuid
-from collections.abc import AsyncIterator, Iterable
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from collections.abc import AsyncIterator
 
 import pytest
 from anyio import to_thread
 
 from rmctl.agent.errors import NO_CAPACITY
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.slots import batch_to_wire, progress_from_wire
 from rmctl.resources.records.effect import STOPPED_FIRST
 from rmctl.resources.records.task_report import MAX_OUTPUT_BYTES, Task, TaskBatch
 from tests.support.agent_world import alive, gone
+from tests.support.scripted_arrays import Array, a_batch, outcomes
 from tests.support.scripted_server import ScriptedServer, a_scripted_server
 from tests.support.waiting import until
 
@@ -34,82 +29,6 @@ BLOCK_IN_TASK_1 = f"{RECORD_START}; if [ $RM_TASK_INDEX = 1 ]; then echo blocked
 async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ScriptedServer]:
     async with a_scripted_server(tmp_path_factory.mktemp("slots"), heartbeat_seconds=0.5) as scripted:
         yield scripted
-
-
-def a_batch(number: int, indexes: Iterable[int], **fields: Any) -> TaskBatch:
-    return TaskBatch(number, tuple(Task(index, 1) for index in indexes), **fields)
-
-
-def outcomes(progress: wire.SlotProgress) -> list[tuple[int, str]]:
-    def outcome(result: Any) -> str:
-        if result.returned:
-            return "returned"
-        return f"exit {result.code}" if result.cause == "exited" else result.cause
-
-    return [(result.index, outcome(result)) for result in progress_from_wire(progress, now=float("inf")).results]
-
-
-@dataclass
-class Array:
-    """One job, whose slots are numbered from 0."""
-
-    server: ScriptedServer
-    start: wire.Start
-
-    @classmethod
-    def of(cls, server: ScriptedServer, script: str = "", **fields: Any) -> Array:
-        uid = f"a{uuid.uuid4().hex[:10]}"
-        fields = {"command": ["sh", "-c", script], "stop_grace_seconds": 5} | fields
-        return cls(server, wire.Start(job=f"{uid}.primary.sweep", job_uid=uid, **fields))
-
-    def id(self, slot: int = 0) -> str:
-        return f"{self.start.job_uid}.1.{slot}"
-
-    @property
-    def directory(self) -> Path:
-        return self.server.data / "jobs" / self.start.job
-
-    @property
-    def started(self) -> list[int]:
-        return [int(line) for line in (self.directory / "started").read_text().split()]
-
-    async def start_slots(self, *batches: TaskBatch, first: int = 0) -> wire.Result:
-        slots = [
-            wire.Slot(instance_id=self.id(slot), instance_key="slot", attempt=slot, batch=batch_to_wire(batch))
-            for slot, batch in enumerate(batches, first)
-        ]
-        return await self.server.send(
-            f"start-{self.id(first)}", start_slots=wire.StartSlots(start=self.start, slots=slots)
-        )
-
-    async def command(self, slot: int = 0, **fields: Any) -> None:
-        message = wire.RunTasks(slots=[wire.SlotCommand(instance_id=self.id(slot), **fields)])
-        assert (await self.server.send(run_tasks=message)).outcome == wire.Result.APPLIED
-
-    async def run(self, batch: TaskBatch, slot: int = 0) -> None:
-        await self.command(slot, batch=batch_to_wire(batch))
-
-    async def progress(self, batch: int, results: int, slot: int = 0) -> wire.SlotProgress:
-        wanted = self.id(slot), batch, results
-        return await self.server.message(
-            "progress", lambda got: (got.instance_id, got.batch, len(got.results)) == wanted
-        )
-
-    async def exit(self, slot: int = 0) -> wire.Instance:
-        return await self.server.exit_of(self.id(slot))
-
-    async def blocked_pid(self) -> int:
-        path = self.directory / "pid"
-        return int(await to_thread.run_sync(until, lambda: path.exists() and path.read_text().strip()))
-
-    async def output(
-        self, index: int, result: wire.TaskResult | None = None, slot: int = 0, **query: Any
-    ) -> wire.Output:
-        span = {} if result is None else {"begin": result.log_begin, "end": result.log_end}
-        folder = wire.JobFolder(job=self.start.job, job_uid=self.start.job_uid)
-        task = wire.TaskLog(index=index, attempt=1, **span)
-        message = wire.ReadOutput(folder=folder, instance_id=self.id(slot), task=task, **query)
-        return (await self.server.send(read_output=message)).output
 
 
 async def test_a_slot_runs_each_batch_once_and_exits_after_the_last(server: ScriptedServer) -> None:
@@ -190,9 +109,8 @@ async def test_the_time_limit_applies_to_each_task(server: ScriptedServer) -> No
 
 
 async def test_the_time_limit_ends_a_plain_job(server: ScriptedServer) -> None:
-    job = Array.of(server, "sleep 1000", time_limit_seconds=0.1, instance_key="primary")
-    job.start.instance_id = job.id()
-    await server.send(start=job.start)
+    job = Array.of(server, "sleep 1000", time_limit_seconds=0.1)
+    await job.start_plain()
     ended = await job.exit()
     assert (ended.exit.cause, ended.reason) == ("timeLimit", "exceeded its time limit of 0.1s")
 
@@ -326,23 +244,3 @@ async def test_the_fence_ends_busy_and_idle_slots(server: ScriptedServer) -> Non
         ("fenced", [(1, "fenced"), (2, "returned")]),
         ("fenced", []),
     ]
-
-
-async def test_usage_includes_a_jobs_children_and_survives_its_exit(server: ScriptedServer) -> None:
-    work = "import time\nwhile time.process_time() < 0.2: pass\ndata = b'x' * (64 << 20)\ntime.sleep(1000)"
-    job = Array.of(server, command=["sh", "-c", '"$0" -S -c "$1"; true', sys.executable, work], instance_key="primary")
-    job.start.instance_id = job.id()
-    await server.send(start=job.start)
-
-    def is_at_work(sample: wire.InstanceUsage) -> bool:
-        return (
-            sample.instance_id == job.id() and sample.memory_bytes > 64 << 20 and sample.consumption.cpu_seconds > 0.15
-        )
-
-    await server.message("heartbeat", lambda heartbeat: any(map(is_at_work, heartbeat.usage.instances)))
-    await server.message(
-        "heartbeat", lambda beat: any(one.instance_id == job.id() and one.cpu_milli for one in beat.usage.instances)
-    )
-    await server.send(stop=wire.Stop(instance_id=job.id()))
-    consumption = (await job.exit()).consumption
-    assert (consumption.cpu_seconds >= 0.2, 64 < consumption.peak_memory_bytes >> 20 < 128) == (True, True)

@@ -1,11 +1,12 @@
 /* A library that answers as NVIDIA's does, from the file that FAKE_NVML names; it is read anew at every count. Lines:
    card UUID BUS MIB NAME... | lost N | ecc N COUNT | rows N | mig N | part N UUID MIB NAME... | link N M | switch N
-   | pci N M LEVEL | xid N CODE [MIG INSTANCE] (told once) | action N CODE | broken. A part's instance is its place. */
+   | pci N M LEVEL | xid N CODE [MIG INSTANCE] (told once) | action N CODE | broken. A part's instance is its place.
+   Lines `process N PID PERCENT MIB` are read at every query of usage; a card's usage is their sum. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-enum { MOST = 16, OK = 0, INVALID = 2, NOT_SUPPORTED = 3, NOT_FOUND = 6, NOT_LOADED = 9, TIMEOUT = 10, LOST = 15, UNKNOWN = 999 };
+enum { MOST = 16, OK = 0, INVALID = 2, NOT_SUPPORTED = 3, NOT_FOUND = 6, TOO_SMALL = 7, NOT_LOADED = 9, TIMEOUT = 10, LOST = 15, UNKNOWN = 999 };
 
 typedef struct { char legacy[16]; unsigned domain, bus, device, id, subsystem; char bus_id[32]; } Pci;
 typedef struct { unsigned long long total, free, used; } Memory;
@@ -74,7 +75,57 @@ int nvmlDeviceGetName(Device *d, char *text, unsigned size) { return snprintf(te
 int nvmlDeviceGetPciInfo_v3(Device *d, Pci *pci) {
     return memset(pci, 0, sizeof *pci), strcpy(pci->bus_id, d->bus), OK;
 }
-int nvmlDeviceGetMemoryInfo(Device *d, Memory *memory) { return memory->total = d->mib << 20, OK; }
+typedef struct { unsigned pid; unsigned long long memory; unsigned gpu_instance, compute_instance; } Process;
+typedef struct { unsigned pid; unsigned long long at; unsigned sm, memory, encoder, decoder; } Sample;
+static unsigned read_processes(Device *d, Process *processes, Sample *samples) {
+    FILE *file = fopen(getenv("FAKE_NVML") ? getenv("FAKE_NVML") : "/nonexistent", "r");
+    char line[512];
+    unsigned found = 0, pid, percent;
+    unsigned long long mib;
+    int n;
+    while (file && found < MOST && fgets(line, sizeof line, file))
+        if (sscanf(line, "process %d %u %u %llu", &n, &pid, &percent, &mib) == 4 && d == &cards[n]) {
+            processes[found] = (Process){pid, mib << 20, 0, 0};
+            samples[found++] = (Sample){pid, 1, percent, 0, 0, 0};
+        }
+    if (file) fclose(file);
+    return found;
+}
+int nvmlDeviceGetHandleByUUID(const char *uuid, Device **found) {
+    for (int n = 0; n < MOST; n++)
+        if (!strcmp(cards[n].uuid, uuid)) return *found = &cards[n], OK;
+    return NOT_FOUND;
+}
+int nvmlDeviceGetMemoryInfo(Device *d, Memory *memory) {
+    Process processes[MOST];
+    Sample samples[MOST];
+    memory->total = d->mib << 20, memory->used = 0;
+    for (unsigned n = read_processes(d, processes, samples); n--;) memory->used += processes[n].memory;
+    return OK;
+}
+int nvmlDeviceGetUtilizationRates(Device *d, unsigned rates[2]) {
+    Process processes[MOST];
+    Sample samples[MOST];
+    rates[0] = rates[1] = 0;
+    for (unsigned n = read_processes(d, processes, samples); n--;) rates[0] += samples[n].sm;
+    return d->mig ? NOT_SUPPORTED : OK;
+}
+static int copy_list(const void *list, unsigned found, size_t size, void *out, unsigned *room, int if_empty) {
+    unsigned available = out ? *room : 0;
+    *room = found;
+    if (found > available) return TOO_SMALL;
+    return found ? (memcpy(out, list, found * size), OK) : if_empty;
+}
+int nvmlDeviceGetComputeRunningProcesses_v3(Device *d, unsigned *room, Process *out) {
+    Process processes[MOST];
+    Sample samples[MOST];
+    return copy_list(processes, read_processes(d, processes, samples), sizeof *out, out, room, OK);
+}
+int nvmlDeviceGetProcessUtilization(Device *d, Sample *out, unsigned *room, unsigned long long since) {
+    Process processes[MOST];
+    Sample samples[MOST];
+    return (void)since, copy_list(samples, read_processes(d, processes, samples), sizeof *out, out, room, NOT_FOUND);
+}
 int nvmlDeviceGetCudaComputeCapability(Device *d, int *major, int *minor) { return *major = 9, *minor = 0, (void)d, OK; }
 int nvmlDeviceGetArchitecture(Device *d, unsigned *kind) { return *kind = 9, (void)d, OK; }
 int nvmlDeviceGetTotalEccErrors(Device *d, int type, int counter, unsigned long long *errors) {

@@ -266,3 +266,28 @@ def test_a_read_reports_the_bytes_lost_to_a_full_disk(tmp_path: Path, monkeypatc
     second = logs.read(files, position=first.position)
     assert second.data.startswith(b"[rmctl: 100 bytes of output were lost from ")
     assert (second.removed, second.at_end) == (101, True)
+
+
+@pytest.mark.parametrize(
+    ("span", "options", "expected"),
+    [
+        ((4, 12), {}, b"b-1\nb-2\n"),
+        ((4, 12), {"last_lines": 1}, b"b-2\n"),
+        ((4, 12), {"last_lines": 9}, b"b-1\nb-2\n"),
+        ((4, 12), {"last_bytes": 99}, b"b-1\nb-2\n"),
+        ((4, 4), {}, b""),
+        ((8, None), {}, b"b-2\nc-1\n"),
+    ],
+)
+@pytest.mark.parametrize("keep", [MIB, 32], ids=["one file", "two files"])
+def test_a_span_selects_one_tasks_output(tmp_path: Path, keep: int, span: logs.Span, options: dict, expected: bytes):
+    written(tmp_path, b"a-1\nb-1\nb-2\nc-1\n", keep=keep)
+    chunk = logs.read(logs.list_files(tmp_path / "logs"), span=span, **options)
+    assert (chunk.data, chunk.at_end, chunk.removed) == (expected, True, 0)
+
+
+def test_a_file_number_that_another_instance_is_creating_is_skipped(tmp_path: Path):
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "000001.times").touch()
+    written(tmp_path, b"hello\n")
+    assert text(tmp_path) == b"hello\n"

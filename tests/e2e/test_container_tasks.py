@@ -1,0 +1,75 @@
+"""With an image, each task of a slot is a container."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.records.task_report import TaskBatch
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine
+from tests.support.scripted_arrays import Array, a_batch, outcomes
+from tests.support.scripted_server import ScriptedServer, a_scripted_server
+
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with an_engine(tmp_path_factory.mktemp("site")) as running:
+        running.push_shell(f"{running.registry}/shell:1")
+        running.podman("pull", f"{running.registry}/shell:1")
+        yield running
+
+
+@pytest.fixture(scope="module")
+async def server(tmp_path_factory: pytest.TempPathFactory, site: Site) -> AsyncIterator[ScriptedServer]:
+    directory = tmp_path_factory.mktemp("tasks")
+    async with a_scripted_server(directory, heartbeat_seconds=0.5, engine=f"unix:{site.socket}") as scripted:
+        yield scripted
+
+
+async def run(array: Array, *batches: TaskBatch) -> list[tuple[int, bytes]]:
+    """Run one task per batch, and return their exit codes and output."""
+    await array.start_slots(batches[0])
+    results = []
+    for batch in batches:
+        await array.run(batch)
+        (result,) = (await array.progress(batch.number, 1)).results
+        results.append((result.exit.code, (await array.output(0, result)).data))
+    return results
+
+
+async def test_each_task_gets_a_new_container_with_the_shared_files(server: ScriptedServer, site: Site) -> None:
+    script = "[ -e /used ] && echo reused; > /used; read key < /key; echo $0 $OUT $RM_TASK_INDEX $key $PW; exit $0"
+    array = Array.of(
+        server,
+        image=f"{site.registry}/shell:1",
+        command=["sh", "-c", script, "${task.index}"],
+        env={"OUT": "run-${task.index}"},
+        secret_env={"PW": "correct-horse"},
+        files=[wire.File(path="/key", text="abc\n", secret=True)],
+    )
+    assert await run(array, a_batch(1, [0]), a_batch(2, [3])) == [
+        (0, b"0 run-0 0 abc ***\n"),
+        (3, b"3 run-3 3 abc ***\n"),
+    ]
+    await array.run(a_batch(3, [], last=True))
+    assert ((await array.exit()).exit.code, site.podman("ps", "--all", "--quiet")) == (0, "")
+
+
+async def test_a_task_container_is_measured_and_is_removed_if_its_shim_dies(server: ScriptedServer, site: Site) -> None:
+    script = 'data=$(busybox seq 1000000); busybox sleep 1000; echo "$data"'
+    array = Array.of(server, script, image=f"{site.registry}/shell:1")
+    await array.start_slots(a_batch(1, [0, 1]))
+    await array.sample(lambda usage: usage.memory_bytes > 6_000_000)
+    executed = await server.send(
+        exec=wire.Exec(instance_id=array.id(), argv=["sh", "-c", "echo $RM_TASK_INDEX"], timeout_seconds=30)
+    )
+    os.kill(server.instances[array.id()].pid, signal.SIGKILL)
+    ended = await array.exit()
+    assert (executed.executed.output, outcomes(ended.progress)) == (b"0\n", [(0, "shimLost"), (1, "returned")])
+    assert (ended.consumption.peak_memory_bytes > 6_000_000, site.podman("ps", "--all", "--quiet")) == (True, "")
