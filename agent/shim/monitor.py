@@ -40,6 +40,7 @@ class StopConditions:
         self._fence: str | None = request["fence"]
         self.fence_at = read_fence(self._fence) if self._fence else None
         self.first: Stop | None = None
+        self.read_request(terminated=False)
 
     def read_request(self, *, terminated: bool) -> Stop | None:
         """Return the requested stop, if any. `terminated` is True if the shim has received SIGTERM."""
@@ -82,7 +83,7 @@ class JobMonitor:
 
     def run(self, until: float | None = None) -> bool:
         """Run until all processes have exited and return True, or return False at `until`, in seconds since boot."""
-        self._stop(self._stops.read_request(terminated=False), running=self._child.status is None)
+        self._stop(self._stops.first, running=self._child.status is None)
         while not self._has_ended():
             if until is not None and boottime() >= until:
                 return False
@@ -135,7 +136,8 @@ class JobMonitor:
         running = self._child.status is None
         with suppress(BlockingIOError):
             while received := os.read(self._wakeup_fd, 4096):
-                self._stop(self._stops.read_request(terminated=signal.SIGTERM in received), running=running)
+                if signal.SIGTERM in received:
+                    self._stop(self._stops.read_request(terminated=True), running=running)
                 self._child.reap()
 
     def _stop(self, stop: Stop | None, *, running: bool) -> None:

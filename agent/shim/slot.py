@@ -52,7 +52,6 @@ class Slot:
 
     def run(self) -> dict[str, Any]:
         """Run batches until the last one has ended or the slot is stopped, and return the slot's exit record."""
-        self._stops.read_request(terminated=False)
         while not self._is_stopping():
             batch = self._take_batch()
             if batch is None:
@@ -119,7 +118,7 @@ class Slot:
                 self._return_waiting()
                 monitor.run()
         finally:
-            os.close(process.output)
+            process.close()
         process.finish()
         status = process.exit_record()
         cause, reason = process.cause or "exited", process.reason[:MAX_REASON_LENGTH]
@@ -169,15 +168,19 @@ class TaskProcess(Child):
     def program(self) -> str:
         return str(self._request["command"][0])
 
-    def start(self) -> tuple[int, str] | None:
-        """Use `posix_spawn`, which is much cheaper than a fork, unless the process needs what only a fork can set up.
+    @property
+    def _is_spawned(self) -> bool:
+        """True if `posix_spawn` suffices, which is much cheaper than a fork.
 
-        That is a cgroup, or dying with the shim, on which fencing and the removal of containers depend.
+        It cannot enter a cgroup, or make the process die with the shim, on which fencing and container removal depend.
         """
+        return not (self._request["group"] or self._request["fence"] or self._request["input"])
+
+    def start(self) -> tuple[int, str] | None:
         request = self._request
         if request["group"]:
             self._earlier_oom_kills = cgroups.count_oom_kills(request["group"])
-        if request["group"] or request["fence"] or request["input"]:
+        if not self._is_spawned:
             return super().start()
         os.putenv("PATH", request["env"].get("PATH", os.defpath))  # `posix_spawnp` searches the caller's PATH
         descriptors = (
@@ -200,9 +203,13 @@ class TaskProcess(Child):
             return error.errno or 0, error.strerror or ""
         except ValueError as error:
             return errno.EINVAL, str(error)
-        finally:
-            os.close(self._output_end)
         return None
+
+    def close(self) -> None:
+        """Close the output pipe. The shim holds a spawned task's write end, so that the exit wakes it only once."""
+        os.close(self.output)
+        if self._is_spawned:
+            os.close(self._output_end)
 
     def _record_start(self) -> None:
         self.started = boottime()
