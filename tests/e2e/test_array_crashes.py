@@ -61,5 +61,5 @@ def test_a_killed_shim_loses_only_its_running_task(tmp_path: Path) -> None:
         os.kill(int(until(lambda: lines(shim))[0]), signal.SIGKILL)
         assert fleet.rmctl("wait", "bundle/lab", "--for=completed").code == 8
         tasks = json.loads(fleet.rmctl("tasks", "lab/sweep", "-o", "json").out)["items"]
-    failed = [(task["index"], task["reason"]) for task in tasks if task["state"] != "completed"]
+    failed = [(task["index"], task["result"]) for task in tasks if task["state"] != "completed"]
     assert (failed, len(tasks), sorted(lines(started))) == ([(4, "Lost")], 10, list("0123456789"))
