@@ -25,6 +25,7 @@ from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_proces
 from rmctl.agent.shim.task_record import BATCH_FILE, TaskExit, TaskRecorder, TaskStart
 
 MAX_REASON_LENGTH = 300
+IDLE_CHECK_SECONDS = 1.0
 
 
 class Slot:
@@ -64,12 +65,13 @@ class Slot:
         return self._finish()
 
     def _is_stopping(self) -> bool:
+        """Also return True if the directory is missing, since neither a batch nor a stop request could arrive."""
         with suppress(BlockingIOError):
             while received := os.read(self._wakeup_fd, 4096):
                 if signal.SIGTERM in received:
                     self._stops.read_request(terminated=True)
         self._stops.check_fence(boottime())
-        return self._stops.first is not None
+        return self._stops.first is not None or not os.path.isdir(self._directory)
 
     def _take_batch(self) -> dict[str, Any] | None:
         """Return the next batch, if there is one. The file is renamed first, because the agent may replace it."""
@@ -85,7 +87,7 @@ class Slot:
     def _wait(self) -> None:
         poller = select.poll()
         poller.register(self._wakeup_fd, select.POLLIN)
-        poll(poller, self._stops.fence_at)
+        poll(poller, self._stops.fence_at, boottime() + IDLE_CHECK_SECONDS)
 
     def _run_batch(self, batch: dict[str, Any]) -> None:
         self._record.accept(batch)

@@ -79,9 +79,7 @@ def _create_usage_tables() -> None:
         sa.Column("uid", sa.Text(), nullable=False),
         sa.Column("cpu_seconds", sa.Double(), nullable=False),
         sa.Column("peak_memory_bytes", sa.BigInteger(), nullable=False),
-        sa.ForeignKeyConstraint(
-            ["uid"], ["resources.uid"], name=op.f("fk_job_consumption_uid_resources"), ondelete="CASCADE"
-        ),
+        sa.ForeignKeyConstraint(["uid"], ["resources.uid"], name=op.f("fk_job_consumption_uid"), ondelete="CASCADE"),
         sa.PrimaryKeyConstraint("uid", name=op.f("pk_job_consumption")),
     )
 

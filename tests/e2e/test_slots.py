@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator
 
@@ -198,6 +199,14 @@ async def test_a_killed_shim_loses_only_the_running_task(server: ScriptedServer)
         False,
         False,
     )
+
+
+async def test_an_idle_slot_exits_if_its_directory_is_removed(server: ScriptedServer) -> None:
+    array = Array.of(server, "true")
+    await array.start_slots(a_batch(1, [0]))
+    await array.progress(1, 1)
+    shutil.rmtree(server.data / "instances" / array.id())
+    assert (await array.exit()).progress.uncertain
 
 
 async def test_a_restarted_agent_reports_what_happened_while_it_was_down(server: ScriptedServer) -> None:

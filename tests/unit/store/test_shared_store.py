@@ -17,7 +17,8 @@ from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.effect import Applied, Effect
-from rmctl.store import effects, nodes, queue, resources, workflow_runs
+from rmctl.resources.records.resource_usage import Consumption
+from rmctl.store import effects, job_usage, nodes, queue, resources, workflow_runs
 from rmctl.store.cluster import servers, streams
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.connection import PostgresConnection
@@ -286,3 +287,14 @@ def test_a_slow_time_query_does_not_skew_the_database_clock() -> None:
 
     clock.adjust(stalled)
     assert clock.now() == 1060.0
+
+
+def test_every_server_sees_the_usage_that_any_of_them_has_stored(a: PostgresStore, b: PostgresStore) -> None:
+    uid = a.write(lambda tx: resources.create(tx, POOL, a_pool()).uid)
+    for store, node, consumption in ((a, "n1", Consumption(1.5, 2**40)), (b, "n2", Consumption(2, 7))):
+        store.write(lambda tx, node=node: job_usage.put_samples(tx, {node: b"\0\xff"}))
+        store.write(lambda tx, consumption=consumption: job_usage.add_consumption(tx, uid, consumption))
+    for store in (a, b):
+        with store.read() as tx:
+            assert job_usage.read_samples(tx) == {"n1": b"\0\xff", "n2": b"\0\xff"}
+            assert job_usage.get_consumption(tx, uid) == Consumption(3.5, 2**40)
