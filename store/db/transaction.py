@@ -60,7 +60,7 @@ class PinnedConnection:
 
     def __init__(self, connection: Connection, server: str = "") -> None:
         self.server = server
-        self.buffer = WriteBuffer(self)
+        self.buffer: WriteBuffer = WriteBuffer(self)
         self.connection = connection
         self.dialect = connection.dialect
         self.driver: Any = connection.connection.dbapi_connection
