@@ -154,12 +154,12 @@ class Tx:
         self._followed = 0
         self._prefetches: list[tuple[Statement, dict[str, Any]]] = []
         self.buffer = pinned.buffer
-        self.connection = pinned.connection
+        self.connection: Connection = pinned.connection
         self._driver = pinned.driver
         self._dialect = pinned.dialect
-        self.now = now
-        self.writable = writable
-        self.new_uuid = new_uuid or _no_uuid
+        self.now: float = now
+        self.writable: bool = writable
+        self.new_uuid: Callable[[], str] = new_uuid or _no_uuid
         self.notifications: list[object] = []
         self.corrupt_rows: dict[Ref, None] | None = None
         self.read_ahead: ReadAhead | None = None
