@@ -61,7 +61,7 @@ class PinnedConnection:
     def __init__(self, connection: Connection, server: str = "") -> None:
         self.server = server
         self.buffer: WriteBuffer = WriteBuffer(self)
-        self.connection = connection
+        self.connection: Connection = connection
         self.dialect = connection.dialect
         self.driver: Any = connection.connection.dbapi_connection
         self.errors: tuple[type[Exception], ...] = (DBAPIError, connection.dialect.loaded_dbapi.Error)
