@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
+from rmctl.controllers.messages import counted
 from rmctl.resources.names import Ref, display_ref
-from rmctl.store import effects, nodes, pauses, resource_rows, resources
+from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks
 from rmctl.store.capacity.capacity_audit import Finding
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -47,7 +48,13 @@ def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Find
         # A completed job may still have an open start effect.
         completed = job.status.phase == "completed" or job.status.instance_id in succeeded
         node = running.get(job.uid)
-        if node is not None and node in unconnected and job.spec.active:
+        if job.spec.tasks is not None:
+            counts = tasks.get_counts(tx, job.uid)
+            unfinished = job.spec.tasks.size - counts.completed - counts.failed
+            if unfinished and job.spec.active and job.created_at <= since:
+                message = f"{_name(job.ref)} runs {counted(unfinished, 'task')} that may have run since the backup"
+                yield Finding("start", "", message)
+        elif node is not None and node in unconnected and job.spec.active:
             message = f"{_name(job.ref)} may start again if it has been stopped or deleted since the backup"
             yield Finding("start", node, f"{message}; its node has not connected yet")
         elif waiting and not completed and node is None and job.created_at <= since:

@@ -22,7 +22,7 @@ class TaskLog(NamedTuple):
     """The selected attempts of a task, oldest first, each with the output tail that the server has stored."""
 
     uid: str
-    index: int
+    task: int
     attempts: Sequence[tuple[TaskRow, bytes]]
 
 
@@ -102,7 +102,7 @@ class TaskOutput:
 
 def _find_attempts(tx: Tx, log: TaskLog) -> list[TaskRow] | None:
     """Return the task's attempts, or None if its job was deleted."""
-    return None if resources.by_uid(tx, log.uid) is None else tasks.list_attempts(tx, log.uid, log.index)
+    return None if resources.by_uid(tx, log.uid) is None else tasks.list_attempts(tx, log.uid, log.task)
 
 
 def _source(uid: str, row: TaskRow) -> Source:

@@ -12,14 +12,18 @@ import pytest
 from sqlalchemy import func, select
 
 from rmctl.api.agents.reports import SlotUpdate
+from rmctl.controllers.fleet import restart_audit
 from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
+from rmctl.controllers.planning.bundle_change import fleet_after
+from rmctl.controllers.planning.preview import Preview, preview
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, Deferred, Rejected
 from rmctl.resources.records.task_report import TaskResult
-from rmctl.store import changes, effects, tasks
+from rmctl.store import changes, effects, pauses, tasks
 from rmctl.store.capacity import capacity_audit, ledger
-from rmctl.store.db import tables
+from rmctl.store.db import meta, tables
 from rmctl.store.maintenance import memory_audit
 from tests.support.array_fleet import ARRAY, BUNDLE, ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
@@ -254,6 +258,35 @@ def test_a_slot_that_is_ahead_of_a_restored_database_is_stopped_and_its_tasks_ar
     slot.progress = replace(slot.progress, batch=5)
     fleet.reconnect(agent)
     assert (agent.slots, fleet.results()) == ({}, [("failed", 1, "Lost")])
+
+
+def test_the_audit_after_a_restore_lists_the_tasks_that_may_run_again(fleet: ArrayFleet) -> None:
+    fleet.hold_tasks()
+    fleet.submit(5)
+    fleet.finish(0)
+    fleet.write(lambda tx: meta.put(tx, pauses.RESTORED, {"at": pauses.hold_effects(tx, "restored", "test").since}))
+    with fleet.store.read() as tx:
+        (finding,) = restart_audit.audit(tx)
+    assert finding.message == "job/lab/primary/sweep runs 4 tasks that may have run since the backup"
+
+
+def test_a_plan_counts_the_tasks_left_to_run_and_repeats_none(fleet: ArrayFleet) -> None:
+    def plan(**changes: Any) -> Preview:
+        bundle = fleet.get(BUNDLE)
+        spec = BundleSpec.model_validate(a_bundle(a_job_entry("sweep", **changes)))
+        with fleet.store.read() as tx:
+            planned = fleet_after(tx, [bundle], fleet.manager.fleet)
+            return preview(tx, replace(bundle, spec=spec), fleet.manager.fleet, planned)[0]
+
+    fleet.exit_code = lambda task: int(task.index == 1)
+    fleet.submit(3)
+    assert (plan(tasks=3).answer, plan(tasks=3).warnings) == ("dropped", ())
+    grown = plan(tasks=9, command=["true"])
+    assert (grown.answer, grown.tasks) == ("placed", "6 tasks to run, 2 at a time")
+    assert grown.warnings == ("would not repeat the 3 tasks that it has started; only later ones would change",)
+    fleet.hold_tasks()
+    fleet.submit(9, count=1)
+    assert (plan(tasks=9).answer, plan(tasks=9).tasks) == ("runs", "6 tasks to run, 2 at a time")
 
 
 def test_a_node_cannot_report_results_for_another_nodes_slot(fleet: ArrayFleet) -> None:
