@@ -56,7 +56,7 @@ class BlobCache:
         self._downloads: dict[str, Download] = {}
         """The running downloads, and those that have just failed."""
         self._slots = anyio.CapacityLimiter(MAX_CONCURRENT_DOWNLOADS)
-        self._spawn: Callable[[str, str, Download], None] | None = None
+        self._spawn: Callable[[str, str, Download], object] | None = None
 
     def path(self, digest: str) -> Path:
         return self._directory / digest.replace(":", "-")

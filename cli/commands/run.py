@@ -32,7 +32,7 @@ from rmctl.resources.records.exits import legacy_cause, signal_name
 TIME_LIMIT_EXIT_CODE = 124
 """As in timeout(1)."""
 STARTED = ("running", "stopping", "completed", "dropped")
-REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob", "WaitingForGang")
+REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_TIMEOUT_SECONDS = 30.0
@@ -346,7 +346,7 @@ def _exit_code(job: Document) -> int:
         print_info(f"rmctl: the command was killed by {signal_name(last['signal'])}")
         return 128 + int(last["signal"])
     if last.get("code") is None or (last["code"] == 0 and cause != "exited"):
-        raise Stalled(ready(job).message)
+        raise Stalled(ready(job).message if last else f"the command {ready(job).message}")
     return int(last["code"])
 
 

@@ -30,6 +30,8 @@ def parse_array(indexes: str, assignments: Sequence[str], retries: int | None) -
     if match is None or (indexes and not match[1] and not assignments):
         raise UsageError(f'--array "{indexes}": expected FIRST-LAST or FIRST-LAST%N, such as 1-500%16', hint=ARRAY_HINT)
     first, last, concurrency = (None if text is None else int(text) for text in match.groups())
+    if concurrency == 0:
+        raise UsageError(f'--array "{indexes}": the number of concurrent tasks must be at least 1')
     tasks: Document
     if first is not None and last is not None:
         if assignments:
@@ -62,12 +64,13 @@ def _parse_matrix(assignments: Sequence[str]) -> dict[str, list[str]]:
 
 def follow_array(session: Session, bundle: Target) -> int:
     """Show the array's progress until it ends. Raises CliError if a task failed, and Stalled if some cannot run."""
+    encoding = sys.stderr.encoding  # the live view replaces the stream
     with open_progress() as progress:
 
         def report(job: Document) -> None:
             counts = status(job).get("tasks") or {}
             if status(job).get("phase") in ("pending", "running"):
-                bar = f"{progress_bar(counts)}  " if isinstance(progress, LiveProgress) else ""
+                bar = f"{progress_bar(counts, encoding)}  " if isinstance(progress, LiveProgress) else ""
                 waiting = "" if counts.get("running") else f"; {ready(job).message}"
                 progress.update(str(bundle), f"{bar}{_totals(counts)}{waiting}")
 
@@ -90,8 +93,8 @@ def _totals(counts: Document) -> str:
     return describe_counts(counts) or "no tasks have started"
 
 
-def progress_bar(counts: Document) -> str:
+def progress_bar(counts: Document, encoding: str) -> str:
     """Draw the share of tasks that have ended. It is full only once all of them have."""
     ended, total = integer(counts.get("completed")) + integer(counts.get("failed")), integer(counts.get("total")) or 1
-    filled, empty = "█░" if sys.stderr.encoding.lower().startswith("utf") else "#-"
+    filled, empty = "█░" if encoding.lower().startswith("utf") else "#-"
     return f"{(filled * (BAR_WIDTH * ended // total)).ljust(BAR_WIDTH, empty)} {100 * ended // total:3}%"

@@ -79,9 +79,9 @@ def _string_literals(nodes: Iterable[ast.AST]) -> Iterator[str]:
 @pytest.mark.parametrize("document", manifests())
 def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Path) -> None:
     for job in document["spec"].get("jobs", ()):
-        for file in job.get("files", {}).values():
+        for path, file in job.get("files", {}).items():
             if "from" in file:
-                (tmp_path / file["from"]).touch()
+                (Path.mkdir if path == "." else Path.touch)(tmp_path / file["from"])
     inline_files(document, str(tmp_path / "page.yaml"))
     parse(BY_NAME[document["kind"]].spec, document["spec"])
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import pty
 import random
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -15,7 +18,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import BlobsStub
 from rmctl.cli.manifests.archives import Archive
 from rmctl.client import Client, Error, Failure, Result
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.fleet import COMMAND, Fleet, a_fleet
 from tests.support.waiting import until
 
 MODEL = random.Random(0).randbytes(600_000)
@@ -112,6 +115,25 @@ def test_run_sends_a_directory_once_and_its_tasks_share_it(fleet: Fleet, source:
     assert fleet.rmctl("logs", "--project=lab", "sweep", "--task=2").out == shown("one")
     assert fleet.rmctl("run", "--project=lab", "--after=bundle/sweep", "true").code == 8
     assert fleet.rmctl("run", "--project=lab", "--after=sweep:ended", "--time=1s", "sleep", "99").code == 124
+
+
+def test_run_draws_an_arrays_progress_on_a_terminal(fleet: Fleet, tmp_path: Path) -> None:
+    os.mkfifo(gate := tmp_path / "gate")
+    script = f"[ $RM_TASK_INDEX = 1 ] || cat {gate}"
+    command = [*COMMAND, "run", "--name=bar", "--array=1-2", "--", "sh", "-c", script]
+    environment = fleet.environment | {"TERM": "xterm", "NO_COLOR": "", "COLUMNS": "120", "PYTHONUTF8": "1"}
+    screen, terminal = pty.openpty()
+    with subprocess.Popen(command, env=environment, stdout=terminal, stderr=terminal) as run:
+        os.close(terminal)
+        drawn = b""
+        while f"{'█' * 12}{'░' * 12}  50%  1 completed, 1 running".encode() not in drawn:
+            drawn += os.read(screen, 4096)
+        gate.write_text("")
+        with suppress(OSError):  # the terminal is closed
+            while data := os.read(screen, 4096):
+                drawn += data
+    os.close(screen)
+    assert (run.returncode, b"bundle/bar  2 completed\r\n" in drawn) == (0, True)
 
 
 def test_run_exits_with_the_code_of_the_rank_that_failed(fleet: Fleet) -> None:

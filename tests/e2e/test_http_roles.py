@@ -23,6 +23,7 @@ from rmctl.store.store import Store
 from tests.support.http_serving import API, ApiServer, a_document, serving
 
 PATH_PARAMETERS = {
+    "hash": "0" * 64,
     "project": "default",
     "plural": "bundles",
     "kind": "bundle",

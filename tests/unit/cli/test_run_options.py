@@ -97,6 +97,7 @@ def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmct
             (f"--array {text}", f'--array "{text}": expected FIRST-LAST or FIRST-LAST%N, such as 1-500%16')
             for text in ("5", "1,3", "0-15:4", "%4")
         ),
+        ("--array 1-2%0", '--array "1-2%0": the number of concurrent tasks must be at least 1'),
         ("--array 5-1", '--array "5-1": the last index must not be less than the first'),
         ("--array 1-2 --param a=1", "--array 1-2 cannot be combined with --param, which defines the tasks"),
         ("--param lr", '--param "lr": must be NAME=VALUE,VALUE,…'),
@@ -124,7 +125,7 @@ def test_invalid_batch_options_are_rejected(api: FakeApi, rmctl: Rmctl, options:
     ],
 )
 def test_the_progress_bar_is_full_only_when_all_tasks_have_ended(completed: int, bar: str) -> None:
-    assert progress_bar({"total": 1000, "completed": completed, "failed": 1}) == bar
+    assert progress_bar({"total": 1000, "completed": completed, "failed": 1}, "utf-8") == bar
 
 
 def output(text: str, **headers: str) -> Reply:
