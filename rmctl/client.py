@@ -23,7 +23,7 @@ from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status
 from rmctl.resources.quantities import format_bytes
 
-__all__ = ["Client", "Error", "Failure", "Job", "Options", "Parameter", "Result"]
+__all__ = ["Client", "Error", "Failure", "Job", "Parameter", "Result"]
 Parameter = str | int | float | bool
 
 
