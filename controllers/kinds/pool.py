@@ -321,7 +321,7 @@ def _conditions(
     troubles: Iterable[str],
 ) -> Iterable[Condition]:
     queued = 0 if view.queue is None else view.queue.queued_jobs
-    waiting = _describe_waiting(view.waiting_jobs - queued)
+    waiting = _describe_waiting(view)
     unconfigured = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind not in view.clouds]
     notes = (
         f"; {_tiers([tier.name for tier in unconfigured])} cannot launch instances: {_no_access(unconfigured)}"
@@ -359,7 +359,7 @@ def _conditions(
         yield condition("CapacityShort", True, _shortage(pool, view, open_tiers), waiting + notes + backoffs)
     elif conditions.find(pool.status.conditions, "CapacityShort") is not None:
         yield condition(
-            "CapacityShort", False, "HasCapacity", f"no jobs are {'unschedulable' if queued else 'waiting'}"
+            "CapacityShort", False, "HasCapacity", f"no jobs are {'unschedulable' if view.queue else 'waiting'}"
         )
     held = []
     if silent.exceeds(pool.spec.brake):
@@ -391,8 +391,12 @@ def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
     return reasons[0] if reasons and len(reasons) == len(tiers) else "NoFit"
 
 
-def _describe_waiting(jobs: int) -> str:
-    return "" if not jobs else f"{counted(jobs, 'job')} waiting"
+def _describe_waiting(view: PoolView) -> str:
+    """Count the jobs that indicate a shortage, which queued jobs do not."""
+    if view.queue is None:
+        return f"{counted(view.waiting_jobs, 'job')} waiting" if view.waiting_jobs else ""
+    jobs = view.queue.unschedulable_jobs
+    return f"{counted(jobs, 'job')} unschedulable" if jobs else ""
 
 
 def _no_access(tiers: Sequence[Tier]) -> str:

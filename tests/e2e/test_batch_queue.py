@@ -5,15 +5,20 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
+import httpx
 import pytest
 
+from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.servers import some_servers
 from tests.support.waiting import until
 
 NODES = ("n1", "n2", "n3", "n4")
+GPUS = json.dumps([{"id": f"GPU-{index}", "class": "gpu"} for index in range(4)])
 
 
 class Lab:
@@ -32,6 +37,11 @@ class Lab:
     def apply(self, kind: str, name: str, spec: dict[str, Any], *flags: str) -> None:
         document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
         self.run("apply", "-f", "-", *flags, stdin=json.dumps(document))
+
+    def enable_queue(self) -> None:
+        pool = until(lambda: self.fleet.rmctl("get", "pool/default", "-o", "json").out)
+        queue = {"backfill": True, "fairShare": True, "projects": {"vision": {"weight": 3}}}
+        self.apply("pool", "default", a_pool(tiers=json.loads(pool)["spec"]["tiers"], queue=queue))
 
     def submit(self, name: str, gpus: int, priority: int = 0, project: str = "default", **fields: Any) -> None:
         gate = f"until [ -e {self.gates}/{name}-$RM_MEMBER -o -e {self.gates}/all ]; do sleep 0.2; done"
@@ -70,7 +80,7 @@ def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
         fleet.server()
         devices = fleet.directory / "devices.json"
-        devices.write_text(json.dumps([{"id": f"GPU-{index}", "class": "gpu"} for index in range(4)]))
+        devices.write_text(GPUS)
         for name in NODES:
             fleet.agent(name, "--capacity", "8", "--devices", str(devices))
         assert fleet.rmctl("wait", *(f"node/{name}" for name in NODES)).code == 0
@@ -80,9 +90,7 @@ def fleet() -> Iterator[Fleet]:
 @pytest.fixture
 def lab(fleet: Fleet, request: pytest.FixtureRequest) -> Iterator[Lab]:
     lab = Lab(fleet, request.node.name)
-    tiers = json.loads(lab.run("get", "pool/default", "-o", "json"))["spec"]["tiers"]
-    queue = {"backfill": True, "fairShare": True, "projects": {"vision": {"weight": 3}}}
-    lab.apply("pool", "default", a_pool(tiers=tiers, queue=queue))
+    lab.enable_queue()
     yield lab
     (lab.gates / "all").touch()
     for item in (*lab.items("bundles"), *lab.items("reservations")):
@@ -100,6 +108,12 @@ def test_only_jobs_that_end_in_time_use_the_capacity_held_for_a_large_job(lab: L
     jobs = lab.wait_for(n1=running, large=queued, long=queued, short=running, cpu=running)
     assert nominated(jobs["large"][0]) == ["n1"]
     assert "is queued: 1 of 2; 4 gpu on n1 are held for it; expected start by " in lab.run("why", "job/large/primary/j")
+    pools = ["default", "0.6", "of", "32", "2%", "9", "of", "16", "56%", "4", "2", "2", "0", "gpu", "56%"]
+    until(lambda: lab.run("top", "pools", "--no-headers").split() == pools)
+    with lab.fleet.opened() as url, httpx.Client(follow_redirects=True, trust_env=False) as browser:
+        page = browser.get(url, headers={"Accept": "text/html"}).text
+    for text in ("6 jobs are running on 4 nodes, and 2 are queued.", "GPUs claimed", "Shares by project"):
+        assert text in page
     lab.finish(*jobs["short"], *jobs["n1"])
     jobs = lab.wait_for(large=running, long=queued, cpu=running)
     assert jobs["large"][0]["status"]["node"] == "n1"
@@ -136,3 +150,31 @@ def test_arrays_settle_at_their_projects_weights_without_losing_a_task(lab: Lab)
     completed = json.loads(lab.run("tasks", "first/j", "-p", "nlp", "-o", "json"))["items"]
     assert {task["attempt"] for task in completed if task["state"] != "pending"} == {1}
     assert {task["state"] for task in completed} <= {"completed", "running", "pending"}
+
+
+def test_servers_that_share_a_database_agree_on_the_queue() -> None:
+    with some_servers(postgres.shared().create(), "ab") as servers:
+        servers.start("a")
+        devices = servers.first.directory / "devices.json"
+        devices.write_text(GPUS)
+        servers.first.agent("n1", "--capacity", "8", "--devices", str(devices))
+        a, b = (Lab(fleet, "gates") for fleet in servers.fleets.values())
+        a.enable_queue()
+        a.submit("running", 2, project="nlp")
+        a.submit("large", 4, project="nlp")
+        a.submit("old", 1, project="nlp")
+        servers.start("b")
+        b.submit("young", 1, project="vision")
+        queued = {"Queued": 1}
+        jobs = b.wait_for(running={"Running": 1}, large=queued, old=queued, young=queued)
+
+        def positions(lab: Lab) -> list[str]:
+            names = (("young", "vision"), ("large", "nlp"), ("old", "nlp"))
+            reports = (lab.run("why", f"job/{name}/primary/j", "-p", project) for name, project in names)
+            return [report.partition("is queued: ")[2].partition(";")[0] for report in reports]
+
+        for lab in (a, b):
+            until(partial(positions, lab), lambda found: found == ["1 of 3", "2 of 3", "3 of 3"])
+        a.finish(*jobs["running"])
+        b.wait_for(large={"Running": 1}, old=queued, young=queued)
+        assert servers.errors() == []

@@ -33,6 +33,7 @@ class Explained:
     nodes: tuple[tuple[str, str], ...]
     would_fit: tuple[str, ...]
     command: str | None
+    position: str = ""
 
 
 def explain(_tx, _job):

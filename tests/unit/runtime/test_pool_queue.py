@@ -7,6 +7,8 @@ from functools import partial
 
 import pytest
 
+from rmctl.api.http.projects import redact
+from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import turn
 from rmctl.controllers.planning.replay import replay
 from rmctl.placement import fleet as placement_fleet
@@ -15,6 +17,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.validation import Invalid, parse
+from rmctl.resources.wire import to_wire
 from tests.support.array_fleet import ArrayFleet, array_fleet
 from tests.support.builders import a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
@@ -451,6 +454,18 @@ def test_a_cron_run_keeps_its_place_while_the_job_reports_an_earlier_failure(poo
     assert stage.running("nightly") == 1
 
 
+def test_slots_yield_to_a_nomination_only_on_its_node(pool, fleet):
+    stage = pool(BACKFILL, nodes=2, gpus=2)
+    fleet.hold_tasks()
+    stage.submit("sweep", tasks=100_000)
+    stage.submit("large", 2)
+    for index in range(4):
+        fleet.finish(index)
+    assert (stage.states("large"), stage.held("sweep")) == (["n1"], [])
+    assert [len(agent.slots) for agent in fleet.agents.values()] == [0, 2]
+    assert len(fleet.agents["n2"].starts) == 1
+
+
 def test_arrays_share_freed_capacity_by_weight(pool, fleet):
     stage = pool({"fairShare": True, "projects": {"b": {"weight": 3}}}, gpus=8)
     fleet.hold_tasks()
@@ -460,3 +475,12 @@ def test_arrays_share_freed_capacity_by_weight(pool, fleet):
     stage.finish("running")
     fleet.advance(2)
     assert [stage.job(name).status.tasks.slots for name in ("a/sweep", "b/sweep")] == [2, 6]
+
+
+def test_a_limited_token_sees_only_its_own_projects_share(pool, fleet):
+    stage = pool({})
+    for name in ("a/job", "b/job"):
+        stage.submit(name)
+    fleet.advance(1)
+    visible = redact(to_wire(fleet.get("pool/local")), Caller("ana", "operator", frozenset({"b"})))
+    assert [project["name"] for project in visible["status"]["queue"]["projects"]] == ["b"]

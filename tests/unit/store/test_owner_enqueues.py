@@ -33,7 +33,10 @@ from rmctl.resources.kinds.job import (
     TakenFrom,
     Verdict,
 )
+from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.job_references import Place
+from rmctl.resources.kinds.job_tasks import TaskProgress
+from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.store import Store
@@ -73,6 +76,10 @@ CHANGED_VALUES: dict[str, Any] = {
     "move": None,
     "moves_made": 7,
     "waiting_since": 7.0,
+    "queue": QueueStatus(limit="gpu"),
+    "gang": GangProgress(size=2, queued_at=7.0),
+    "dependencies_met": True,
+    "tasks": TaskProgress(total=7, running=7),
     "plans": 7,
     "decision": "7",
     "consecutive_failures": 7,
