@@ -46,6 +46,9 @@ _running = (
     .join(instances, (instances.c.uid == allocations.c.uid) & (instances.c.id == allocations.c.instance))
     .where(instances.c.state != "exited")
 )
+_all_running = prepared(_running)
+_running_of_job = prepared(_running.where(allocations.c.uid == bindparam("u")))
+_running_in_project = prepared(_running.where(allocations.c.owner_project == bindparam("p")))
 
 
 def put_samples(tx: Tx, samples: Mapping[str, bytes]) -> None:
@@ -63,8 +66,9 @@ def read_samples(tx: Tx, nodes: Collection[str] | None = None) -> dict[str, byte
 
 def list_running(tx: Tx, *, uid: str | None = None, project: str | None = None) -> list[Any]:
     """Return the allocation rows of the running instances of one job, one project, or all jobs."""
-    query = _running if uid is None else _running.where(allocations.c.uid == uid)
-    return list(tx.execute(query if project is None else query.where(allocations.c.owner_project == project)))
+    if uid is not None:
+        return list(tx.execute(_running_of_job, {"u": uid}))
+    return list(tx.execute(_all_running) if project is None else tx.execute(_running_in_project, {"p": project}))
 
 
 def add_consumption(tx: Tx, uid: str, consumption: Consumption) -> None:

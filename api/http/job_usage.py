@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
+from collections.abc import Iterator
+from operator import add
 from typing import Any, NamedTuple
 
 from rmctl.api.proto import agent_pb2 as wire
@@ -37,21 +40,39 @@ class JobUsage(NamedTuple):
 
 def read_usage(tx: Tx, *, uid: str | None = None, project: str | None = None) -> dict[str, JobUsage]:
     """Return the usage of one job, one project's jobs, or all jobs, by UID. Jobs without a sample are omitted."""
+    jobs: dict[str, JobUsage] = {}
+    for allocation, sample in _match_samples(tx, uid, project):
+        usage, job = _instance_usage(allocation, sample), allocation.uid
+        jobs[job] = jobs[job].plus(usage) if job in jobs else usage
+    return jobs
+
+
+def read_pool_usage(tx: Tx) -> dict[str, tuple[Amounts, Amounts]]:
+    """Return each pool's requested and used amounts. Every scrape calls this, so it builds no objects per job."""
+    totals: defaultdict[str, list[int]] = defaultdict(lambda: [0] * 7)
+    for allocation, sample in _match_samples(tx, None, None):
+        amounts = (
+            *(allocation.capacity_milli, allocation.memory_mib * MIB, _requested_gpu_milli(allocation) or 0),
+            *(sample.cpu_milli, sample.memory_bytes, sample.gpu_milli, sample.gpu_memory_bytes),
+        )
+        totals[allocation.pool] = list(map(add, totals[allocation.pool], amounts))
+    return {pool: (Amounts(*sums[:3]), Amounts(*sums[3:])) for pool, sums in totals.items()}
+
+
+def _match_samples(tx: Tx, uid: str | None, project: str | None) -> Iterator[tuple[Any, wire.InstanceUsage]]:
+    """Yield each running instance's allocation row and sample. Only the instance's own node can supply the sample."""
     running = job_usage.list_running(tx, uid=uid, project=project)
     if not running:
-        return {}
+        return
     stored = job_usage.read_samples(tx, None if uid is None else {row.node for row in running})
     samples = {
         (node, sample.instance_id): sample
         for node, data in stored.items()
         for sample in wire.Usage.FromString(data).instances
     }
-    jobs: dict[str, JobUsage] = {}
     for row in running:
         if (sample := samples.get((row.node, row.instance))) is not None:
-            usage = _instance_usage(row, sample)
-            jobs[row.uid] = jobs[row.uid].plus(usage) if row.uid in jobs else usage
-    return jobs
+            yield row, sample
 
 
 def _instance_usage(allocation: Any, sample: wire.InstanceUsage) -> JobUsage:
@@ -72,5 +93,6 @@ def _instance_usage(allocation: Any, sample: wire.InstanceUsage) -> JobUsage:
 
 
 def _requested_gpu_milli(allocation: Any) -> int | None:
-    bookings = () if allocation.devices == "[]" else json.loads(allocation.devices)
-    return sum(units for device, units in bookings if GPU_UUID.fullmatch(device)) or None
+    if allocation.devices == "[]":
+        return None
+    return sum(units for device, units in json.loads(allocation.devices) if GPU_UUID.fullmatch(device)) or None

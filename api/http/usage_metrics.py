@@ -6,33 +6,31 @@ from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from rmctl.api.http.job_usage import JobUsage, read_usage
-from rmctl.resources.records.resource_usage import Consumption
+from rmctl.api.http.job_usage import read_pool_usage, read_usage
+from rmctl.resources.records.resource_usage import Amounts, Consumption
 from rmctl.store import job_usage
 from rmctl.store.db.transaction import Tx
 
 JOB_LABELS = ("pool", "project", "name")
 """Prometheus reserves the label `job` for the scrape target."""
-GAUGES: tuple[tuple[str, str, Callable[[JobUsage], int | None], int], ...] = (
-    ("used_vcpus", "vCPUs in use", lambda usage: usage.used.cpu_milli, 1000),
-    ("requested_vcpus", "vCPUs requested", lambda usage: usage.requested.cpu_milli, 1000),
-    ("used_memory_bytes", "Memory in use", lambda usage: usage.used.memory_bytes, 1),
-    ("requested_memory_bytes", "Memory requested", lambda usage: usage.requested.memory_bytes, 1),
-    ("used_gpus", "GPUs in use", lambda usage: usage.used.gpu_milli, 1000),
-    ("requested_gpus", "GPUs requested", lambda usage: usage.requested.gpu_milli, 1000),
-    ("used_gpu_memory_bytes", "GPU memory in use", lambda usage: usage.used.gpu_memory_bytes, 1),
+GAUGES: tuple[tuple[str, str, Callable[[Amounts, Amounts], int | None], int], ...] = (
+    ("used_vcpus", "vCPUs in use", lambda _requested, used: used.cpu_milli, 1000),
+    ("requested_vcpus", "vCPUs requested", lambda requested, _used: requested.cpu_milli, 1000),
+    ("used_memory_bytes", "Memory in use", lambda _requested, used: used.memory_bytes, 1),
+    ("requested_memory_bytes", "Memory requested", lambda requested, _used: requested.memory_bytes, 1),
+    ("used_gpus", "GPUs in use", lambda _requested, used: used.gpu_milli, 1000),
+    ("requested_gpus", "GPUs requested", lambda requested, _used: requested.gpu_milli, 1000),
+    ("used_gpu_memory_bytes", "GPU memory in use", lambda _requested, used: used.gpu_memory_bytes, 1),
 )
 """Each gauge's name, description, value, and the divisor that converts the value to the base unit."""
 
 
 def pool_usage_metrics(tx: Tx, pools: Iterable[str]) -> Iterator[Metric]:
-    jobs: dict[str, list[JobUsage]] = {pool: [] for pool in pools}
-    for usage in read_usage(tx).values():
-        jobs.setdefault(usage.pool, []).append(usage)
+    totals = dict.fromkeys(pools, (Amounts(), Amounts())) | read_pool_usage(tx)
     for name, description, value_of, divisor in GAUGES:
         family = GaugeMetricFamily(f"rm_pool_{name}", f"{description} by a pool's running jobs.", labels=("pool",))
-        for pool in sorted(jobs):
-            family.add_metric((pool,), sum(value_of(usage) or 0 for usage in jobs[pool]) / divisor)
+        for pool in sorted(totals):
+            family.add_metric((pool,), (value_of(*totals[pool]) or 0) / divisor)
         yield family
 
 
@@ -47,7 +45,7 @@ def job_usage_metrics(tx: Tx) -> Iterator[Metric]:
     for name, description, value_of, divisor in GAUGES:
         family = GaugeMetricFamily(f"rm_job_{name}", f"{description} by a job's running instances.", labels=JOB_LABELS)
         for labels, usage in jobs.items():
-            if (value := value_of(usage)) is not None:
+            if (value := value_of(usage.requested, usage.used)) is not None:
                 family.add_metric(labels, value / divisor)
         yield family
     cpu = CounterMetricFamily("rm_job_cpu_seconds", "CPU time of all of a job's instances.", labels=JOB_LABELS)
