@@ -65,7 +65,7 @@ async def main(data: Path) -> None:
         await execute(f"start-{name}", start=wire.Start(**fields, command=command, env=TRACER))
 
     supervisor = Supervisor(data, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), report, images)
-    commands = CommandExecutor(journal, supervisor, LogShipper(supervisor, outbox), images)
+    commands = CommandExecutor(journal, supervisor, LogShipper(supervisor, outbox), images, outbox)
     short, long = (f"{name}-{os.getpid()}" for name in ("short", "long"))
     exits = {short: anyio.Event(), long: anyio.Event()}
     async with anyio.create_task_group() as tasks:
