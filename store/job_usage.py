@@ -40,8 +40,8 @@ _add_consumption = prepared(
 _consumption = prepared(select(job_consumption).where(job_consumption.c.uid == bindparam("u")))
 _running = (
     select(
-        allocations.c["uid", "owner_project", "owner_name", "instance", "pool", "node"],
-        allocations.c["capacity_milli", "memory_mib", "devices"],
+        *allocations.c["uid", "owner_project", "owner_name", "instance", "pool", "node"],
+        *allocations.c["capacity_milli", "memory_mib", "devices"],
     )
     .join(instances, (instances.c.uid == allocations.c.uid) & (instances.c.id == allocations.c.instance))
     .where(instances.c.state != "exited")

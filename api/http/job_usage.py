@@ -38,6 +38,12 @@ class JobUsage(NamedTuple):
         )
 
 
+class PoolUsage(NamedTuple):
+    instances: int = 0
+    requested: Amounts = Amounts()
+    used: Amounts = Amounts()
+
+
 def read_usage(tx: Tx, *, uid: str | None = None, project: str | None = None) -> dict[str, JobUsage]:
     """Return the usage of one job, one project's jobs, or all jobs, by UID. Jobs without a sample are omitted."""
     jobs: dict[str, JobUsage] = {}
@@ -47,16 +53,17 @@ def read_usage(tx: Tx, *, uid: str | None = None, project: str | None = None) ->
     return jobs
 
 
-def read_pool_usage(tx: Tx) -> dict[str, tuple[Amounts, Amounts]]:
-    """Return each pool's requested and used amounts. Every scrape calls this, so it builds no objects per job."""
-    totals: defaultdict[str, list[int]] = defaultdict(lambda: [0] * 7)
+def read_pool_usage(tx: Tx) -> dict[str, PoolUsage]:
+    """Return the sums over each pool's sampled instances, without building objects per job."""
+    totals: defaultdict[str, list[int]] = defaultdict(lambda: [0] * 8)
     for allocation, sample in _match_samples(tx, None, None):
         amounts = (
+            1,
             *(allocation.capacity_milli, allocation.memory_mib * MIB, _requested_gpu_milli(allocation) or 0),
             *(sample.cpu_milli, sample.memory_bytes, sample.gpu_milli, sample.gpu_memory_bytes),
         )
         totals[allocation.pool] = list(map(add, totals[allocation.pool], amounts))
-    return {pool: (Amounts(*sums[:3]), Amounts(*sums[3:])) for pool, sums in totals.items()}
+    return {pool: PoolUsage(sums[0], Amounts(*sums[1:4]), Amounts(*sums[4:])) for pool, sums in totals.items()}
 
 
 def _match_samples(tx: Tx, uid: str | None, project: str | None) -> Iterator[tuple[Any, wire.InstanceUsage]]:

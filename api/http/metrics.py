@@ -15,7 +15,7 @@ from starlette.routing import Route
 from rmctl.api.http.move_metrics import MoveMetrics
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
-from rmctl.api.http.usage_metrics import job_usage_metrics, pool_usage_metrics
+from rmctl.api.http.usage_metrics import PoolUsageMetrics, job_usage_metrics
 from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources.kinds.job import Job
 from rmctl.store import changes, effects, pauses, queue, resources
@@ -68,6 +68,7 @@ class Metrics:
         self._services = services
         self._threads = threads
         self._counters = Counters(services.store)
+        self._usage = PoolUsageMetrics()
         self._registry = CollectorRegistry()
         self._requests = Counter(
             "rm_http_requests", "Responses by method and status code.", ("method", "code"), registry=self._registry
@@ -88,7 +89,9 @@ class Metrics:
         self._requests.labels(label, str(code)).inc()
 
     async def show(self, _request: Request) -> Response:
-        metrics = await self._threads.read(lambda tx: list(store_metrics(tx, self._services.status_index.read(tx))))
+        metrics = await self._threads.read(
+            lambda tx: [*store_metrics(tx, self._services.status_index.read(tx)), *self._usage.read(tx)]
+        )
         metrics += self._counters.metrics()
         return Response(_format(metrics) + generate_latest(self._registry), media_type=CONTENT_TYPE)
 
@@ -199,7 +202,6 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
         yield _family(name, help_text, ("pool",), [((pool.name,), getattr(pool.status, field)) for pool in pools])
     spend = [((pool.name,), pool.status.spend.per_hour) for pool in pools if pool.status.spend is not None]
     yield _family("rm_pool_spend_per_hour", "Hourly cost of the instances launched by a pool.", ("pool",), spend)
-    yield from pool_usage_metrics(tx, (pool.name for pool in pools))
 
 
 def _format(metrics: Iterable[Metric]) -> bytes:

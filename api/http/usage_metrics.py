@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from rmctl.api.http.job_usage import read_pool_usage, read_usage
+from rmctl.api.http.job_usage import PoolUsage, read_pool_usage, read_usage
 from rmctl.resources.records.resource_usage import Amounts, Consumption
-from rmctl.store import job_usage
+from rmctl.store import job_usage, resources
 from rmctl.store.db.transaction import Tx
 
+CACHE_SECONDS_PER_INSTANCE = 0.005
 JOB_LABELS = ("pool", "project", "name")
 """Prometheus reserves the label `job` for the scrape target."""
 GAUGES: tuple[tuple[str, str, Callable[[Amounts, Amounts], int | None], int], ...] = (
@@ -25,13 +26,22 @@ GAUGES: tuple[tuple[str, str, Callable[[Amounts, Amounts], int | None], int], ..
 """Each gauge's name, description, value, and the divisor that converts the value to the base unit."""
 
 
-def pool_usage_metrics(tx: Tx, pools: Iterable[str]) -> Iterator[Metric]:
-    totals = dict.fromkeys(pools, (Amounts(), Amounts())) | read_pool_usage(tx)
-    for name, description, value_of, divisor in GAUGES:
-        family = GaugeMetricFamily(f"rm_pool_{name}", f"{description} by a pool's running jobs.", labels=("pool",))
-        for pool in sorted(totals):
-            family.add_metric((pool,), (value_of(*totals[pool]) or 0) / divisor)
-        yield family
+class PoolUsageMetrics:
+    """Reuses the sums for longer the more instances they cover, which bounds the cost of frequent scrapes."""
+
+    def __init__(self) -> None:
+        self._cached: tuple[float, dict[str, PoolUsage]] = (0.0, {})
+
+    def read(self, tx: Tx) -> Iterator[Metric]:
+        read_at, pools = self._cached
+        if not 0 <= tx.now - read_at < CACHE_SECONDS_PER_INSTANCE * sum(pool.instances for pool in pools.values()):
+            _, pools = self._cached = tx.now, read_pool_usage(tx)
+        totals = sorted(({pool.name: PoolUsage() for pool in resources.list_all(tx, "pool")} | pools).items())
+        for name, description, value_of, divisor in GAUGES:
+            family = GaugeMetricFamily(f"rm_pool_{name}", f"{description} by a pool's running jobs.", labels=("pool",))
+            for pool, usage in totals:
+                family.add_metric((pool,), (value_of(usage.requested, usage.used) or 0) / divisor)
+            yield family
 
 
 def job_usage_metrics(tx: Tx) -> Iterator[Metric]:

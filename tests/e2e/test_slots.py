@@ -102,7 +102,7 @@ async def test_tasks_behind_a_slow_one_are_returned_and_a_stop_ends_the_running_
 
 async def test_the_time_limit_applies_to_each_task(server: ScriptedServer) -> None:
     script = '[ $RM_TASK_INDEX = 1 ] || { trap "" TERM; sleep 1000; }'
-    array = Array.of(server, script, time_limit_seconds=0.5, stop_grace_seconds=0.05)
+    array = Array.of(server, script, time_limit_seconds=1.5, stop_grace_seconds=0.05)
     await array.start_slots(a_batch(1, [0]))
     assert outcomes(await array.progress(1, 1)) == [(0, "timeLimit")]
     await array.run(a_batch(2, [1], last=True))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.http.job_usage import MIB, read_usage
 from rmctl.api.http.roles import ROOT
 from rmctl.api.http.services import Caller
+from rmctl.api.http.usage_metrics import CACHE_SECONDS_PER_INSTANCE, PoolUsageMetrics
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_from_wire, instance_to_wire
 from rmctl.resources.names import Ref
@@ -197,3 +199,16 @@ def test_a_new_sample_refreshes_the_job_page(served: ApiServer) -> None:
         f"/ui/job/{NAME}", headers={"Accept": "text/html", "If-None-Match": page.headers["etag"]}
     )
     assert ("0.25 vCPU" in page.text, "0.437 vCPU" in refreshed.text) == (True, True)
+
+
+def test_the_pool_metrics_are_cached_in_proportion_to_the_number_of_instances(served: ApiServer) -> None:
+    a_running_job(served, "i1", "i2")
+    metrics, start = PoolUsageMetrics(), time.time()
+
+    def used_vcpus(cpu_milli: int, instances: float) -> float:
+        report(served, a_sample("i1", cpu_milli), a_sample("i2", 0))
+        with served.store.read() as tx:
+            tx.now = start + instances * CACHE_SECONDS_PER_INSTANCE
+            return next(metrics.read(tx)).samples[0].value
+
+    assert [used_vcpus(100, 0), used_vcpus(200, 1.5), used_vcpus(300, 2.5)] == [0.1, 0.1, 0.3]
