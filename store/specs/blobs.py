@@ -19,12 +19,12 @@ from rmctl.store.db.tables import blob_chunks as chunks
 from rmctl.store.db.tables import blobs as table
 from rmctl.store.db.tables import effects, generations, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.effects import OPEN
 
 CHUNK_BYTES = 256 * 1024
 CHUNKS_PER_DELETE = 16
 RETENTION_SECONDS = 3600.0
 """How long an unreferenced blob is retained after a client last uploaded it or asked for it."""
+OPEN = effects.c.state.in_(["pending", "indeterminate"])
 MARKER = '"blob":'
 REFERENCE = re.compile(f'{MARKER} ?"({BLOB_DIGEST.pattern})"')
 
