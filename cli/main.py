@@ -80,7 +80,7 @@ def _run(args: list[str]) -> int:
     from rmctl.cli.client.session import Session
 
     if verb == "get" and rest and not any(word.startswith("-") for word in rest):
-        from rmctl.cli.listing import list_resources
+        from rmctl.cli.commands.listing import list_resources
 
         with Session(flags) as session:  # there are no options to parse, and importing Typer would add a third
             return list_resources(session, rest)

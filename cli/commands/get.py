@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client.session import Session
-from rmctl.cli.listing import list_resources
+from rmctl.cli.commands.listing import list_resources
 from rmctl.cli.typer_app import AllProjects
 
 

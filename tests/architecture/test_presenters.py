@@ -13,7 +13,7 @@ from tests.architecture.tree import ROOT, modules, parsed, relative_path
 
 RENDERERS = [
     *modules("cli/views"),
-    *(ROOT / name for name in ("cli/listing.py", "cli/commands/describe.py", "api/http/pages/detail.py")),
+    *(ROOT / name for name in ("cli/commands/listing.py", "cli/commands/describe.py", "api/http/pages/detail.py")),
 ]
 KINDS = {kind.name for kind in BUILT_IN_KINDS}
 CONSTANTS = {name.upper().replace("-", "_") for name in KINDS}
