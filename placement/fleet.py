@@ -98,7 +98,8 @@ class FleetView:
         claim = self._claims.pop(allocation, None)
         if claim is None:
             return
-        owned = {key: node for key, node in self._owners[claim.owner].items() if key != allocation}
+        owned = {**self._owners[claim.owner]}
+        del owned[allocation]
         if owned:
             self._owners[claim.owner] = owned
         else:

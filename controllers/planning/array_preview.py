@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers.expansion import needs_new_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
-from rmctl.controllers.kinds.job.array.placing import avoiding_own_nodes
+from rmctl.controllers.kinds.job.array.placing import further_slot_request
 from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
@@ -59,8 +59,7 @@ def claim_more_slots(
     view, pool, demand = planned.view, provisioner.pool, demand_of([request])
     with view.with_claims([] if turn is None else turn.held_claims()):
         while slots < min(spec.count or MAX_SLOTS, remaining):
-            slot_request = avoiding_own_nodes(request, view) if spec.exclusive else request
-            _, _, placed, machine = provisioner.assign(slot_request, view, "planned")
+            _, _, placed, machine = provisioner.assign(further_slot_request(request), view, "planned")
             if placed is None or (turn and turn.exceeded_limit(request, demand, view, inside=placed.reservation)):
                 break
             if machine is not None:

@@ -17,6 +17,7 @@ from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import Preview, preview
+from rmctl.placement import planner
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, Deferred, Rejected
@@ -458,3 +459,16 @@ def test_slots_share_their_effects_and_revisions(empty: ArrayFleet) -> None:
     empty.advance(1)
     assert (len(empty.started), len(empty.agents["a"].starts)) == (600, 3)
     assert revisions <= 20
+
+
+def test_a_slot_is_placed_without_checking_each_node_that_has_one(
+    empty: ArrayFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    empty.apply("pool/local", a_pool())
+    for name in "abcdefgh":
+        empty.join(name, 4)
+    checked, first_rejection = [], planner.first_rejection
+    monkeypatch.setattr(planner, "first_rejection", lambda *args: checked.append(args) or first_rejection(*args))
+    empty.hold_tasks()
+    empty.submit(32)
+    assert (len(empty.slot_nodes()), len(checked) <= 32) == (32, True)

@@ -12,12 +12,10 @@ from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.placer import claim_for, placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION
-from rmctl.placement import FleetView, Request
+from rmctl.placement import Request
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.task_rows import Slot, slot_instance
 from rmctl.resources.values import changed
-
-HAS_SLOT = "it is already running one of the array's exclusive tasks"
 
 
 def place_slots(array: ArrayState) -> None:
@@ -93,8 +91,8 @@ def _place_more(array: ArrayState, limit: int) -> None:
         for allocation in builder.reserved:
             _hold(builder, allocation, tentative)
         request = placement_request(job, builder.status, view, view.fleet, builder.facts.excluded, now=builder.now)
+        request = further_slot_request(request)
         for _ in range(limit):
-            request = avoiding_own_nodes(request, view.fleet) if job.spec.exclusive else request
             number = array.ledger.counts.last_slot + 1
             identity, seed = launches.identity(builder, number), builder.facts.seed + number
             _, _, placed, machine = provisioner.assign(request, view.fleet, identity, seed=seed)
@@ -113,11 +111,14 @@ def _place_more(array: ArrayState, limit: int) -> None:
     array.builder = array.builder.with_status(next_start_at=None, **NO_EXCLUSION)
 
 
-def avoiding_own_nodes(request: Request, fleet: FleetView) -> Request:
-    """Exclude the nodes that already have a slot, because the placer lets an exclusive job share with itself."""
-    occupied = dict.fromkeys(fleet.nodes_of(request.owner), HAS_SLOT)
-    chances = request.second_chance - occupied.keys()
-    return changed(request, excluded={**request.excluded, **occupied}, second_chance=chances)
+def further_slot_request(request: Request) -> Request:
+    """Give the request another owner, so that the placer treats the array's slots like those of any other job.
+
+    Otherwise, it would check each of their nodes individually, and let an exclusive slot share a node with another.
+    """
+    own = {request.owner}
+    related = {"together": request.together - own, "members": request.members - own, "peers": request.peers - own}
+    return changed(request, owner=f"{request.owner}#slot", **related)
 
 
 def _hold(builder: DecisionBuilder, allocation: Allocation, tentative: ExitStack) -> None:
