@@ -31,6 +31,8 @@ class ArrayPresenter(JobPresenter):
 
     def detail(self) -> str:
         is_plain = self.ready.reason in ACTIVE_REASONS and ";" not in self.ready.message
+        verdict = self.resource.status.verdict
+        is_plain = is_plain or (verdict is not None and verdict.reason == "TasksFailed")
         state = "" if is_plain and self._totals else super().detail()
         return joined(self._totals, state, separator="; ")
 
