@@ -1,11 +1,16 @@
-"""Accounts for `after` in a plan: a job does not compete for capacity with the jobs that must end before it."""
+"""Finds what a planned job would wait for, and the capacity that the jobs before it will have released by then."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from rmctl.controllers.dependencies import awaits_dependencies
 from rmctl.controllers.expansion import ExpectedJob
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.job.holders import find_awaited
+from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, member_name
 from rmctl.resources.names import ROLES, JobKey
@@ -39,6 +44,12 @@ def claims_of(entries: set[EntryKey], project: str, view: FleetView) -> list[str
     return [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
 
 
-def describe_wait(spec: JobSpec) -> str:
-    """Describe what the job waits for, as in `prepare to complete, db to be ready`."""
-    return ", ".join(f"{name} to {GOAL_VERBS[goal]}" for name, goal in spec.after.items())
+def describe_waits(reader: FleetReader, bundle: Bundle, change: BundleChange, desired: ExpectedJob) -> Iterator[str]:
+    """Yield what the job would wait for, as in `prepare to complete` or `reservation/gpus to be booked`."""
+    job, spec = change.jobs.get(desired.key.wire), desired.spec
+    is_new_run = job is None or change.restarts(desired)
+    if is_new_run or (job is not None and awaits_dependencies(job)):
+        yield from (f"{name} to {GOAL_VERBS[goal]}" for name, goal in spec.after.items())
+    if job is None or (not job.status.node and (is_new_run or job.status.phase == "pending")):
+        reservation = find_awaited(reader.unbooked_reservations(spec.pool, bundle.project), spec, reader.now)
+        yield from () if reservation is None else (f"{reservation.ref} to be booked",)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from rmctl.controllers.dependencies import awaits_dependencies
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import ExpectedJob, needs_new_instance
 from rmctl.controllers.fleet.reader import FleetReader
@@ -25,7 +24,7 @@ from rmctl.controllers.planning.bundle_change import (
     release,
     stops_first,
 )
-from rmctl.controllers.planning.dependency_preview import claims_of, describe_wait, ended_entries
+from rmctl.controllers.planning.dependency_preview import claims_of, describe_waits, ended_entries
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_position
@@ -105,7 +104,7 @@ class Preview:
     reloads: tuple[str, ...] = ()
     """The changed files, if the job would keep running and be signalled to reload them."""
     waits_for: str = ""
-    """The job's `after` dependencies, if it would have to wait for them."""
+    """The `after` dependencies and the reservation that the job would wait for before it is placed."""
     tasks: str = ""
     """For an array, how many tasks it would run, and how many of them concurrently."""
     warnings: tuple[str, ...] = ()
@@ -178,9 +177,7 @@ def preview(
     def place(desired: ExpectedJob) -> Preview:
         with planned.view.without(claims_of(ended_entries(bundle, desired), bundle.project, planned.view)):
             result = _preview_job(reader, bundle, desired, change, planned, traced=traced)
-        job = change.jobs.get(desired.key.wire)
-        may_wait = job is None or change.restarts(desired) or awaits_dependencies(job)
-        return replace(result, waits_for=describe_wait(desired.spec)) if desired.spec.after and may_wait else result
+        return replace(result, waits_for=", ".join(describe_waits(reader, bundle, change, desired)))
 
     placed = {desired.key: place(desired) for desired in in_order if desired.key.wire not in change.held}
     for desired in last:
@@ -190,7 +187,9 @@ def preview(
         misfit = next(placed[member.key] for member in members if placed[member.key].answer in NOT_PLACED)
         for member in members:
             planned.withdraw(f"preview/{member.key.wire}", member.key.display_name)
-            if placed[member.key].answer not in NOT_PLACED:
+            if placed[member.key].answer in NOT_PLACED:
+                placed[member.key] = replace(placed[member.key], would_fit=())  # these consider one member only
+            else:
                 sentence = f"its gang is placed as a whole, and {misfit.job} does not fit"
                 placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.answer)
         specs = [SiblingSpec(Ref("job", member.key.wire, bundle.project), member.spec) for member in members]

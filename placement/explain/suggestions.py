@@ -39,8 +39,8 @@ MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-BUILTIN_DRIVER = f"{DRIVER_PREFIX}process"
-"""Every agent has this driver, so suggestions do not mention it."""
+BUILTIN_DRIVERS = (f"{DRIVER_PREFIX}process", f"{DRIVER_PREFIX}batch")
+"""Every newly installed agent has these drivers, so suggestions do not mention them."""
 
 
 class Suggestion(NamedTuple):
@@ -303,7 +303,7 @@ def describe_node(node: NodeView) -> str:
     parts = [amount("vcpu", node.capacity.capacity_milli)]
     if node.capacity.memory_mib:
         parts.append(amount("memory", node.capacity.memory_mib))
-    parts += [_label_text(key, value) for key, (value, _) in node.labels.items() if key != BUILTIN_DRIVER]
+    parts += [_label_text(key, value) for key, (value, _) in node.labels.items() if key not in BUILTIN_DRIVERS]
     listed = f"{', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else parts[0]
     return f"a node with {listed}" + (f" in {node.zone}" if node.zone else "")
 
@@ -318,7 +318,7 @@ def join_command(node: NodeView) -> str | None:
     """Return the command that joins the node, or None if the node needs a label that no option can set."""
     args = ["rmctl node join", node.name, "--capacity", format_milli(node.capacity.capacity_milli)]
     for key, (value, _) in node.labels.items():
-        if key == BUILTIN_DRIVER:
+        if key in BUILTIN_DRIVERS:
             continue
         if key.startswith(CAPABILITY_PREFIX) and not value:
             args += ["--capability", key.removeprefix(CAPABILITY_PREFIX)]

@@ -470,7 +470,7 @@ class SimAgent:
         if slow:
             self._delay()
         if self._is_cut_off(process):
-            process.stop_requested = True
+            process.stop_requested = not process.command.spec.gang_size  # a gang counts this as a failed attempt
             self.machine.end(process, "fenced")
             return Deferred("cut off from the server", RETRY_SECONDS)
         return self._fork(process)

@@ -114,7 +114,7 @@ def ready_condition(
         progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
         message = f"has halted: {plan.failed}" if plan.failed else progress
         return condition("Ready", False, "RollingOut", message)
-    waiting = next((job for job in services if _reason(job) in ("WaitingForJob", "WaitingForReservation")), None)
+    waiting = _find_first_waiting(services)
     if waiting is not None and (ready := ready_of(waiting)) is not None:
         return condition("Ready", False, ready.reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
     if job_counts.total != len(jobs) or not all(map(is_ready, services)):
@@ -154,6 +154,13 @@ def deletion_hint(jobs: Sequence[Job]) -> str:
         if blocker := job.blocker_for("Deleting"):
             return f"; {job_display_name(job)} {blocker}"
     return ""
+
+
+def _find_first_waiting(jobs: Sequence[Job]) -> Job | None:
+    """Return a job that is waiting for a dependency or a reservation, preferring the head of a chain of such jobs."""
+    waiting = [job for job in jobs if _reason(job) in ("WaitingForJob", "WaitingForReservation")]
+    entries = {job.spec.entry for job in waiting}
+    return min(waiting, key=lambda job: not entries.isdisjoint(job.spec.after), default=None)
 
 
 def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[JobSpec] = ()) -> Condition | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import gang, instances, launches, placement, queueing, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
@@ -46,6 +47,8 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     if (late := next((other for other in others if not _has_joined(other, builder.status.attempt)), None)) is not None:
         action = "stop" if late.status.phase in ("running", "stopping") else "be ready for scheduling"
         return _wait(builder, f"is waiting for its gang: {display_name(late)} must {action} first", may_hold=True)
+    if (leaving := next((other for other in builder.view.sibling_jobs if _is_leaving(other, job)), None)) is not None:
+        return _wait(builder, f"is waiting for its gang: {display_name(leaving)} must stop first", may_hold=True)
     if job.spec.rank > 0:
         return _wait(builder, f"is waiting for its gang to be scheduled by {display_name(others[0])}", may_hold=True)
     builder = builder.with_status(refusals=_shared_refusals(builder, others))
@@ -57,6 +60,12 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 
 def _has_joined(job: Job, attempt: int) -> bool:
     return gang.is_current(job) and job.status.attempt == attempt and gang.stage_of(job.status) == "joined"
+
+
+def _is_leaving(other: Job, job: Job) -> bool:
+    """Return True if `other` is a deleted member of the job's gang that is still stopping on a responsive node."""
+    is_stopping = other.deleting and INSTANCE_FINALIZER in other.finalizers and not other.blocker_for("Deleting")
+    return is_stopping and other.spec.entry == job.spec.entry
 
 
 def _wait(builder: DecisionBuilder, message: str, *, may_hold: bool) -> DecisionBuilder:

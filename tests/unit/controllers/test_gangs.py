@@ -263,6 +263,6 @@ def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet
     bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
     with fleet.store.read() as tx:
         (planned,) = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
-    assert (nodes_held(fleet), planned.job) == ([], "g/primary/web")
+    assert (nodes_held(fleet), planned.waits_for) == ([], "reservation/g to be booked")
     fleet.delete("reservation/g")
     assert fleet.is_running()
