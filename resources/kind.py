@@ -74,6 +74,8 @@ class Kind:
     """
     bulk_lane: bool = False
     """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
+    omits_final_revision: bool = False
+    """Whether the status that drops the last finalizer appears only in the DELETED revision, which saves a write."""
     one_shot: bool = False
     """Whether the resource is a one-time operation, which has no history and cannot be undone."""
     has_agent: bool = False

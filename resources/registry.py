@@ -36,11 +36,28 @@ KINDS: tuple[Kind, ...] = (
         "interruption", Interruption, InterruptionSpec, InterruptionStatus, head_start_seconds=120.0, one_shot=True
     ),
     Kind.of("drain", Drain, DrainSpec, DrainStatus, head_start_seconds=60.0, one_shot=True),
-    Kind.of("bundle", Bundle, BundleSpec, BundleStatus, bulk_lane=True, references=template_references.of_bundle),
+    Kind.of(
+        "bundle",
+        Bundle,
+        BundleSpec,
+        BundleStatus,
+        bulk_lane=True,
+        omits_final_revision=True,
+        references=template_references.of_bundle,
+    ),
     Kind.of(
         "node-service", NodeService, NodeServiceSpec, NodeServiceStatus, references=template_references.of_node_service
     ),
-    Kind.of("job", Job, JobSpec, JobStatus, applied=False, unique_generations=True, owner_of=bundle_of),
+    Kind.of(
+        "job",
+        Job,
+        JobSpec,
+        JobStatus,
+        applied=False,
+        unique_generations=True,
+        omits_final_revision=True,
+        owner_of=bundle_of,
+    ),
     Kind.of("reservation", Reservation, ReservationSpec, ReservationStatus),
     Kind.of("migration", Migration, MigrationSpec, MigrationStatus, one_shot=True),
     Kind.of("template", Template, TemplateSpec, TemplateStatus),

@@ -7,6 +7,7 @@ from typing import Any
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
+from rmctl.resources.registry import stored_kind
 from rmctl.resources.resource import Resource, Status
 from rmctl.store import effects, events, queue, resources
 from rmctl.store.db.transaction import Tx
@@ -60,9 +61,10 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
         status = status.model_copy(update={"decision": str(cited)})
     finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in records))
     stored: Resource[Any, Any] | None = resource
+    is_last_write = resource.deleting and not finalizers and stored_kind(resource.ref.kind).omits_final_revision
     if decision.postponed:
         resources.check(tx, resource)
-    elif resource.deleting and not finalizers and resources.finalize(tx, resource, status):
+    elif is_last_write and resources.finalize(tx, resource, status):
         stored = None
     else:
         stored = resources.replace_status(tx, resource, status, finalizers=finalizers)
