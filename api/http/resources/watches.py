@@ -165,9 +165,16 @@ def _event_type(watch: Watch, position: Position, change: Change) -> str | None:
         position.known.add(key)
         return change.type if was_known or is_uncertain else "ADDED"
     position.known.discard(key)
-    if was_known or (is_uncertain and (matches or change.type == "MODIFIED")):
+    if was_known or (is_uncertain and _may_have_matched(change, labels)):
         return "DELETED"
     return None
+
+
+def _may_have_matched(change: Change, labels: Selector) -> bool:
+    """Return True if the previous revision may have matched. A job's deletion can change its node, but no label."""
+    if change.type == "DELETED":
+        return is_document_selected(change.document, labels, Selector())
+    return change.type == "MODIFIED"
 
 
 def _bookmark(watch: Watch, revision: int, *, end: bool = False) -> bytes:

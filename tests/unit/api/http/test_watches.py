@@ -125,3 +125,16 @@ def test_a_node_field_selector_emits_added_and_deleted_as_a_job_moves(store):
         left, _ = watches.next_events(tx, watch, position)
     assert (documents, len(listed_on_n1)) == ([], 1)
     assert ([type_ for type_, _ in added], [type_ for type_, _ in left]) == (["ADDED"], ["DELETED"])
+
+
+def test_a_resumed_node_watch_reports_a_job_whose_final_status_has_no_node(store):
+    listing = Listing(parse(""), parse_fields("status.node=n1", ("status.node",)))
+    ref = Ref("job", "b.primary.web", "finalized")
+    spec = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry()}
+    job = store.write(lambda tx: resources.create(tx, ref, spec, status=JobStatus(node="n1"), finalizers=("stop",)))
+    job = store.write(lambda tx: resources.request_deletion(tx, job))
+    assert store.write(lambda tx: resources.finalize(tx, job, JobStatus()))
+    watch = watches.Watch(BY_NAME["job"], ref.project, listing, snapshot=False, revision=job.resource_version)
+    with store.read() as tx:
+        events, _ = watches.next_events(tx, watch, watches.start(tx, watch)[0])
+    assert [type_ for type_, _ in events] == ["DELETED"]
