@@ -15,7 +15,7 @@ from rmctl.store.db.cache import KEY_COLUMNS, AnyResource
 from rmctl.store.db.cached_table import TABLES
 from rmctl.store.db.read_ahead import ReadSet
 from rmctl.store.db.statements import Statement, prepared
-from rmctl.store.db.tables import applied, labels
+from rmctl.store.db.tables import labels
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
@@ -44,9 +44,8 @@ _update = prepared(update(table).where(table.c.uid == bindparam("u"), table.c.re
 _delete = prepared(delete(table).where(table.c.uid == bindparam("u")))
 _insert_label = prepared(insert(labels))
 _delete_labels = prepared(delete(labels).where(labels.c.uid == bindparam("u")), single_row=False)
-_cascaded = prepared(
-    select(labels, applied).where(labels.c.uid == bindparam("u"), applied.c.uid == bindparam("u")), key=["uid"]
-)
+_dependents = [table.metadata.tables[name] for name, _, _ in _delete.cascades]
+_cascaded = prepared(select(*_dependents).where(*(rows.c.uid == bindparam("u") for rows in _dependents)), key=["uid"])
 """The rows that are deleted along with a resource."""
 
 

@@ -25,12 +25,14 @@ from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Absent, Applied, Effect
 from rmctl.resources.records.event import AUDIT, Event
-from rmctl.store import changes, effects, events, nodes, queue, resources
+from rmctl.resources.records.resource_usage import Consumption
+from rmctl.store import changes, effects, events, job_usage, nodes, queue, resources
 from rmctl.store.capacity import ledger, placement_log, windows
 from rmctl.store.db import tables
 from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.errors import InsufficientCapacity, StoreError
 from rmctl.store.maintenance import memory_audit
+from rmctl.store.resource_rows import RESOURCES
 from rmctl.store.specs import managed_fields
 from rmctl.store.store import Store
 from tests.support import postgres
@@ -203,6 +205,21 @@ def test_a_rejected_row_fails_only_its_own_request(store):
     requests = store.write_all([partial(add_event, message=text) for text in ("one", UNENCODABLE, "two")])
     assert [type(request.error) for request in requests] == [type(None), UnicodeEncodeError, type(None)]
     assert logged_events(store) == [(1, "one"), (2, "two")]
+
+
+def test_deleting_a_resource_with_buffered_dependent_rows_needs_no_rerun(store):
+    runs = []
+
+    def create_and_delete(tx):
+        runs.append(None)
+        pool = resources.create(tx, POOL._replace(name="brief"), a_pool())
+        tx.buffer.flush()
+        job_usage.add_consumption(tx, pool.uid, Consumption(1.0, 1))
+        RESOURCES.delete(tx, pool)
+
+    store.write(create_and_delete)
+    with store.read() as tx:
+        assert (len(runs), job_usage.list_consumption(tx)) == (1, {})
 
 
 OVERFLOW = prepared(select(func.abs(-(2**63))))
