@@ -9,11 +9,11 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.http import error_from_status
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.errors import ApiStatusError
+from rmctl.cli.errors import CORRUPT, ApiStatusError
 from rmctl.cli.output.terminal import warn
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 
-NOT_FOUND, METHOD_NOT_ALLOWED, CONFLICT = 404, 405, 409
+NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
 
 
 def request_deletions(
@@ -21,7 +21,8 @@ def request_deletions(
 ) -> list[ApiStatusError | None]:
     """Return None for each target whose deletion was accepted, or else its not-found or conflict error.
 
-    Any other error is raised. `uid` is a precondition, and requires a single target.
+    Any other error is raised, after the preceding targets have been deleted. A rejected batch deletes nothing, so it
+    is repeated as single requests, which also work on older servers. `uid` is a precondition for a single target.
     """
     results: list[ApiStatusError | None] = []
     try:
@@ -29,7 +30,7 @@ def request_deletions(
             batch = targets[len(results) : len(results) + MAX_DELETIONS_PER_REQUEST]
             results += _delete_batch(session, batch, dry_run=dry_run)
     except ApiStatusError as error:
-        if error.code not in (NOT_FOUND, METHOD_NOT_ALLOWED):  # older servers do not have the route
+        if error.code >= SERVER_ERROR and error.reason != CORRUPT:  # the batch may have been stored
             raise
     return results + [_delete_one(session, target, uid, dry_run=dry_run) for target in targets[len(results) :]]
 

@@ -135,3 +135,12 @@ def test_the_command_splits_its_resources_into_batches(
         "".join(f"bundle/{name} is being deleted\n" for name in names if name != "gone"),
         f'rmctl: warning: {LOST}\nrmctl: error: (NotFound) bundle "gone" not found in project default\n',
     )
+
+
+def test_the_command_deletes_the_resources_that_precede_a_rejected_one(
+    served: ApiServer, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("RMCTL_TOKEN", TOKEN)
+    code = main(["--server", f"http://127.0.0.1:{served.port}", "delete", "bundle/a", "job/db/primary/web", "bundle/b"])
+    assert "belongs to bundle/db" in capsys.readouterr().err
+    assert (code != 0, live_bundles(served)) == (True, ["b", "c", "db"])
