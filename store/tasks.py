@@ -34,6 +34,7 @@ _put_slot = _upsert(task_slots)
 _drop_slot = prepared(
     delete(task_slots).where(task_slots.c.uid == bindparam("u"), task_slots.c.number == bindparam("n"))
 )
+_count_slots = prepared(select(func.count()).select_from(task_slots).where(task_slots.c.uid == bindparam("u")))
 _of_job = tasks.c.uid == bindparam("u")
 _from_task = tasks.c.task >= bindparam("t")
 _rows = select(*(tasks.c[name] for name in TaskRow._fields)).where(_of_job)
@@ -64,6 +65,10 @@ def put_counts(tx: Tx, counts: TaskCounts) -> None:
 def list_slots(tx: Tx, uid: str) -> tuple[Slot, ...]:
     """Return an array's slots, ordered by number."""
     return SLOTS.list(tx, uid)
+
+
+def count_slots(tx: Tx, uid: str) -> int:
+    return int(tx.execute(_count_slots, {"u": uid}).scalar_one())
 
 
 def find_slot(tx: Tx, uid: str, number: int) -> Slot | None:

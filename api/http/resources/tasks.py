@@ -76,7 +76,7 @@ def _page(tx: Tx, ref: Ref, state: TaskState | None, start: int, limit: int) -> 
             "failed": counts.failed,
             "running": counts.running,
             "pending": counts.pending(spec.size),
-            "slots": len(tasks.list_slots(tx, job.uid)),
+            "slots": tasks.count_slots(tx, job.uid),
         },
         "items": [_document(row, spec) for row in rows[:limit]],
     }
