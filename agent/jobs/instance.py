@@ -166,7 +166,7 @@ class JobInstance:
         self.handover.close()
         await self._remove_container()
         written = self.directory.exit()
-        exit_record: ExitFile = written or await to_thread.run_sync(determine_exit, self.directory)
+        exit_record = await to_thread.run_sync(determine_exit, self.directory) if written is None else written
         if self._shim_pidfd is not None:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
