@@ -5,6 +5,7 @@ A slot keeps its allocation from one task to the next, so the backlog never sees
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -72,7 +73,7 @@ def yielding_slots(backlog: Backlog, job: Job, slots: Sequence[Allocation], now:
     yielding: list[str] = []
     for slot in slots:
         node = view.node(slot.node)
-        if node is None or node.no_schedule or (slot.inside is None and _is_promised(node, turn, now, until)):
+        if node is None or _is_unschedulable(job, slot, node, view, now) or _is_promised(slot, node, turn, now, until):
             yielding.append(slot.id)
         elif slot.inside is None and (rivals or has_limits):
             with view.without([*yielding, slot.id]):
@@ -92,15 +93,28 @@ def _find_rivals(backlog: Backlog, job: Job, nodes: set[str], now: float) -> lis
     return rivals
 
 
-def _is_promised(node: NodeView, turn: Turn | None, now: float, until: float | None) -> bool:
+def _is_unschedulable(job: Job, slot: Allocation, node: NodeView, view: FleetView, now: float) -> bool:
+    """Return True if the node would reject this slot now. A slot in a reservation tolerates what its holder does."""
+    if node.no_schedule and slot.inside is not None:
+        shares = reserved_shares(_request_of(job, view, now), view)
+        parts = {part.name: part for part, inside in shares if inside.reservation == slot.inside}
+        node = parts.get(node.name, node)
+    return bool(node.no_schedule)
+
+
+def _is_promised(slot: Allocation, node: NodeView, turn: Turn | None, now: float, until: float | None) -> bool:
     """Return True if a nomination or a reservation begins on the node before a refilled slot would end.
 
-    Reservations are booked around slots that have no end, so they concern only arrays with a time limit.
+    Reservations are booked around slots that have no end, so they concern only arrays with a time limit. If the
+    slot has outlived its estimated end, the reservation that was booked behind it may already have begun.
     """
+    if slot.inside is not None:
+        return False
     if turn is not None and any(claim.node == node.name and claim.overlaps(now, until) for claim in turn.held_claims()):
         return True
     starts = (claim.start for claim in node.claims.values() if claim.start is not None)
-    return until is not None and any(now < start < until for start in starts)
+    ended_at = math.inf if slot.ends_at is None else slot.ends_at
+    return until is not None and any((now < start or ended_at <= start) and start < until for start in starts)
 
 
 def _is_over_limit(job: Job, turn: Turn | None, view: FleetView, now: float) -> bool:

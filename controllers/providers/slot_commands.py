@@ -67,6 +67,11 @@ def slot_commands(effect: EffectRecord) -> tuple[SlotCommand, ...]:
     return tuple(map(SlotCommand.from_document, effect.request["slots"]))
 
 
+def is_stop(effect: EffectRecord) -> bool:
+    """Return True if the effect only stops slots."""
+    return effect.kind == RUN_TASKS and all("batch" not in slot for slot in effect.request["slots"])
+
+
 def instances_of(effect: EffectRecord) -> list[str]:
     """Return the IDs of the slots that an effect addresses. Empty for any other kind of effect."""
     return [slot["instance"] for slot in effect.request.get("slots", ())]

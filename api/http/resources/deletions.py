@@ -7,7 +7,7 @@ from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator, scoped
-from rmctl.store import referrers, resources
+from rmctl.store import referrers, resources, tasks
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
@@ -19,14 +19,24 @@ def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Prob
     ref, since = resource.ref, resource.deletion_timestamp
     assert since is not None
     for job in resources.children(tx, resource.uid):
-        node = resources.find(tx, Ref("node", job.status.node)) if isinstance(job, Job) and job.status.node else None
-        if node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up:
+        node = _find_unresponsive_node(tx, job) if isinstance(job, Job) else None
+        if node is not None:
             state = "lost" if node.status.phase == "lost" else "not responding"
             cause = f"{job.ref} cannot be stopped while node {node.name} is {state}"
             command = f"rmctl node lost {node.name}   # if it will not come back"
             is_limited = caller is not None and caller.is_limited
             return being_deleted(ref, since, cause, hint=ask_administrator(command) if is_limited else command)
     return being_deleted(ref, since, hint=f"rmctl wait {display_ref(ref.kind, resource.key)} --for=delete")
+
+
+def _find_unresponsive_node(tx: Tx, job: Job) -> AnyResource | None:
+    """Return an unresponsive node on which the job, or one of its slots, may still be running."""
+    slots = () if job.spec.tasks is None else tasks.list_slots(tx, job.uid)
+    for name in sorted(filter(None, {job.status.node, *(slot.node for slot in slots)})):
+        node = resources.find(tx, Ref("node", name))
+        if node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up:
+            return node
+    return None
 
 
 def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tuple[str, ...]:

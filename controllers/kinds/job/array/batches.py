@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import addresses
 from rmctl.controllers.kinds.job.array.state import ArrayState
-from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS
+from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS, is_new
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.placement import NodeView
 from rmctl.resources.kinds.job_parameters import parameter_text
@@ -29,12 +29,17 @@ CONNECT_POLL_SECONDS = 1.0
 
 
 class Dispenser:
-    """Hands out pending tasks, requeued ones first, until this reconcile has done its share of the work."""
+    """Hands out pending tasks, requeued ones first, until this reconcile has done its share of the work.
+
+    Nothing is handed out until `restart --failed` has requeued every failed task. Otherwise, a task that quickly failed
+    again would be requeued a second time.
+    """
 
     def __init__(self, array: ArrayState) -> None:
         self._array = array
         self._requeued = deque(array.view.requeued)
         self._bytes = 0
+        self._is_paused = is_new(array.job.spec.retried_at, array.progress.retried_at)
 
     def take(self, slot: Slot, size: int) -> tuple[Slot, TaskBatch] | None:
         """Assign up to `size` tasks to the slot. Returns None, and requeues the job, if none is available yet."""
@@ -42,7 +47,7 @@ class Dispenser:
         attempts: list[Attempt] = []
         tasks: list[Task] = []
         requeued, issued = counts.requeued, counts.issued
-        while len(tasks) < size and self._bytes < MAX_BYTES_PER_RECONCILE:
+        while len(tasks) < size and self._bytes < MAX_BYTES_PER_RECONCILE and not self._is_paused:
             if self._requeued:
                 attempt, requeued = Attempt(*self._requeued.popleft()[:3]), requeued - 1
             elif not requeued and issued < array.tasks.size:

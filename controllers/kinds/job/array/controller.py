@@ -25,6 +25,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     array = ArrayState(job, view, facts)
     follow_spec(array)
     endings.end_lost_slots(array)
+    endings.stop_abandoned_slots(array)
     endings.settle_effects(array)
     endings.interrupt_slots(array)
     endings.release_slots(array)

@@ -12,8 +12,9 @@ from rmctl.controllers.kinds.job.decision import is_draining_node
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
 from rmctl.controllers.kinds.job.leaving import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS, RejectedStart
+from rmctl.controllers.kinds.job.stopping import DISCONNECTED_CHECK_SECONDS
 from rmctl.controllers.messages import counted
-from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, slot_number
+from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
 from rmctl.resources.records.effect import CANCELLED, STOPPED_FIRST, EffectRecord
 from rmctl.resources.records.event import Event
@@ -33,8 +34,8 @@ def end_lost_slots(array: ArrayState) -> None:
     lost: Counter[str] = Counter()
     for slot in [slot for slot in array.slots.values() if slot.node in away] if away else ():
         node = away[slot.node]
-        is_fenced = node.lost and slot.fenced and spec.on_disconnect == "stop"
-        if slot.state not in ("placed", "ended") and (is_fenced or is_lost_with_node(node, spec, None)):
+        runs_nothing = node.lost and (not slot.attempts or (slot.fenced and spec.on_disconnect == "stop"))
+        if slot.state not in ("placed", "ended") and (runs_nothing or is_lost_with_node(node, spec, None)):
             is_evicted = slot.node in view.evicting or slot.node in view.interrupted
             ended = array.ledger.abandon(slot, "evicted" if is_evicted else "nodeLost", f"lost with {slot.node}")
             array.put(ended._replace(state="ended"))
@@ -43,6 +44,24 @@ def end_lost_slots(array: ArrayState) -> None:
         event = Event("JobUpdated", f"lost {counted(number, 'slot')} with {name}", "Warning")
         array.builder = array.builder.adding(events=(event,))
         _charge_launch(array, name, lost=True)
+
+
+def stop_abandoned_slots(array: ArrayState) -> None:
+    """Stop the slots that were ended as lost, once their node is back.
+
+    A Hello also stops them, but a node that returns on its old stream sends none. Nothing enqueues the job in that
+    case, so it polls.
+    """
+    view = array.view
+    known = {slot.number for slot in view.slots}
+    abandoned = [row for row in view.instances if row.alive and row.attempt not in known]
+    if not abandoned:
+        return
+    array.requeue(DISCONNECTED_CHECK_SECONDS)
+    addressed = {instance for effect in view.effects for instance in instances_of(effect)}
+    for row in abandoned:
+        if row.state != "stopping" and row.id not in addressed and view.job.node(row.node).connected:
+            array.stop_abandoned(row)
 
 
 def settle_effects(array: ArrayState) -> None:
@@ -54,7 +73,8 @@ def settle_effects(array: ArrayState) -> None:
         unreported = [slot for slot in slots if slot.number not in array.reported]
         if not effect.final:
             is_obsolete = effect.kind == START_SLOTS and any(_is_unwanted(array, slot) for slot in unreported)
-            if (is_obsolete or not slots) and not effect.cancelled:
+            can_stop = is_stop(effect) and array.view.job.node(effect.target).connected
+            if (is_obsolete or not (slots or can_stop)) and not effect.cancelled:
                 cancel.append(effect.key)
             continue
         if effect.kind == START_SLOTS:

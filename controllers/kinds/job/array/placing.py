@@ -17,6 +17,8 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.task_rows import Slot, slot_instance
 from rmctl.resources.values import changed
 
+HAS_EXCLUSIVE_SLOT = "it is running another of the array's tasks, and they are exclusive"
+
 
 def place_slots(array: ArrayState) -> None:
     """Place as many slots as there are pending tasks, up to `count`.
@@ -62,15 +64,22 @@ def _place_first(array: ArrayState) -> None:
     """Schedule the first slot of the current spec like a plain job, which also explains why it has to wait."""
     before = after.follow(array.builder)
     attempt = before.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
-    result = placement.reconcile_unplaced(attempt)
+    result = placement.reconcile_unplaced(_avoiding_exclusive_slots(array, attempt))
     array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved
     if result.reserved and array.view.job.outranked:
         array.builder = before.adding(changes=(AwaitOffer(array.job.spec.pool),))
         array.requeue(placement.RETRY_SECONDS)
         return
-    array.builder = changed(result, effects=before.effects).requeue_at(before.next_reconcile)
+    array.builder = changed(result, effects=before.effects, facts=before.facts).requeue_at(before.next_reconcile)
     for allocation in result.reserved:
         _add_slot(array, allocation)
+
+
+def _avoiding_exclusive_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
+    """Keep exclusive tasks apart from the slots of an earlier spec, since the placer lets a job share with itself."""
+    nodes = (claim.node for claim in array.allocations.values() if claim.exclusive or array.job.spec.exclusive)
+    excluded = {**dict.fromkeys(nodes, HAS_EXCLUSIVE_SLOT), **builder.facts.excluded}
+    return changed(builder, facts=changed(builder.facts, excluded=excluded))
 
 
 def _place_more(array: ArrayState, limit: int) -> None:

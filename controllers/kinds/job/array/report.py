@@ -74,7 +74,6 @@ def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     nodes = sorted({slot.node for slot in array.slots.values()})
     if not nodes:  # a slot that was given up as lost is stopped once its node is back
         nodes = sorted({row.node for row in array.view.instances if row.alive and view.node(row.node).connected})
-        builder = builder.requeue_at(builder.now + stopping.DISCONNECTED_CHECK_SECONDS) if nodes else builder
     if not nodes and not array.ledger.counts.issued:
         return stopping.delete(builder)
     progress = f"stopping on {nodes[0]}" if nodes else "deleting its tasks"
@@ -114,6 +113,7 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         ready = condition("Ready", None, "NodeSilent", f"has tasks on {silence}")
     elif any(slot.state in ("placed", "open") for slot in slots):
         builder, ready = _starting(array, builder)
+        phase = "scheduled" if ready.reason == "Scheduled" else phase
     else:
         phase, ready = "stopping", condition("Ready", False, "Stopping", "is stopping its slots")
     builder = builder.with_status(phase=phase, queue=None, ever_ran=builder.status.ever_ran or bool(running))

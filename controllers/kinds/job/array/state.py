@@ -14,6 +14,7 @@ from rmctl.controllers.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS
+from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.task_rows import SLOT_KEY, Slot
 
@@ -68,6 +69,10 @@ class ArrayState:
         """Store the slot's new state, together with the command that causes it."""
         self.put(slot)
         self._commands[START_SLOTS if starts else RUN_TASKS, slot.node].append(command)
+
+    def stop_abandoned(self, instance: Instance) -> None:
+        """Stop an instance whose slot no longer exists."""
+        self._commands[RUN_TASKS, instance.node].append(SlotCommand(instance.id))
 
     def requeue(self, seconds: float = 0.0) -> None:
         self.builder = self.builder.requeue_at(self.builder.now + seconds)

@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.slot_order import Allowance
 from rmctl.controllers.kinds.job import view as job_view
 from rmctl.controllers.kinds.job.view import JobView
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress
 from rmctl.resources.records.agent_report import Instance
@@ -70,4 +71,6 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
 
 def is_new(requested_at: float | None, handled_at: float | None) -> bool:
     """Return True if a request has been made since the last one that was acted on."""
-    return requested_at is not None and (handled_at is None or requested_at > handled_at)
+    if requested_at is None or handled_at is None:
+        return requested_at is not None
+    return whole_milliseconds(requested_at) > whole_milliseconds(handled_at)  # the precision of a stored status
