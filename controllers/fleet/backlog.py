@@ -167,8 +167,12 @@ class Backlog:
             return
         nominees = (*(nominee for nominee in self.nominees if nominee.uid != uid), *filter(None, [after]))
         self.nominees = tuple(sorted(nominees, key=lambda nominee: (nominee.precedence, nominee.uid)))
-        for nominee in filter(None, (before, after)):
-            self._start_round(nominee.nodes, nominee.ref.project)
+        if before is not None:
+            self._start_round(before.nodes, before.ref.project)
+        if after is not None:
+            outranked = (nominee for nominee in self.nominees if nominee.precedence > after.precedence)
+            if contested := tuple(node for nominee in outranked for node in nominee.nodes if node in after.nodes):
+                self._start_round(contested, "")
 
     def _contender(self, resource: Pending) -> Contender:
         queued, backfills = resource.status.queue, self.policy is not None and self.policy.backfill
