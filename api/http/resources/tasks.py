@@ -34,13 +34,14 @@ class TaskRoutes(RouteGroup):
     async def tasks(self, request: Request) -> Response:
         """List the latest attempt of each task in index order. The query accepts `state`, `limit` and `continue`."""
         ref, query = job_in_path(request), request.query_params
-        state = query.get("state") or None
-        if state not in (None, *LISTED_STATES):
-            raise bad_request(f'state: "{printable(state or "")}" is not one of {", ".join(LISTED_STATES)}')
+        text = query.get("state", "")
+        if text and text not in LISTED_STATES:
+            raise bad_request(f'state: "{printable(text)}" is not one of {", ".join(LISTED_STATES)}')
         limit, start = queries.number(query, "limit") or DEFAULT_LIMIT, queries.number(query, "continue") or 0
         if limit > queries.MAX_LIMIT:
             raise bad_request(f"limit: must be at most {queries.MAX_LIMIT}")
-        page = await self._threads.read(lambda tx: _page(tx, ref, cast("TaskState | None", state), start, limit))
+        state = cast("TaskState | None", text or None)
+        page = await self._threads.read(lambda tx: _page(tx, ref, state, start, limit))
         return messages.json_response(page)
 
 
@@ -53,7 +54,7 @@ def job_in_path(request: Request) -> Ref:
 def get_array(tx: Tx, ref: Ref) -> tuple[Job, Tasks]:
     """Load a job and its tasks. Raises NotFound, or a 400 problem if it is not an array."""
     job = resources.get(tx, ref)
-    if job.spec.tasks is None:
+    if not isinstance(job, Job) or job.spec.tasks is None:
         raise bad_request(f"{ref} is not an array: its spec has no tasks")
     return job, job.spec.tasks
 
