@@ -59,6 +59,7 @@ def launch(
     fence: Path | None,
     output: Document,
     group: str = "",
+    limits: tuple[int, str] = (0, ""),
     cpus: tuple[int, ...] = (),
     text: str = "",
     clear: tuple[str, ...] = (),
@@ -68,9 +69,10 @@ def launch(
     """Start a job, and block until it is running or has failed to start. Raises OSError.
 
     `cwd` is a descriptor of the working directory. `fence` is a file with the deadline at which the job stops if the
-    server is unreachable. `output` configures `shim.output.Writer`. `group` is the job's cgroup, and `cpus` its CPU
-    affinity. `text` is its standard input, and `clear` is a cleanup command that receives the same input after the job
-    exits. `time_limit` is in seconds, or 0 for none. A `slot` runs batches of tasks instead of `command`.
+    server is unreachable. `output` configures `shim.output.Writer`. `group` is the job's cgroup, and `limits` holds
+    that cgroup's memory in MiB and CPU list. `cpus` is the job's CPU affinity. `text` is its standard input, and
+    `clear` is a cleanup command that receives the same input after the job exits. `time_limit` is in seconds, or 0 for
+    none. A `slot` runs batches of tasks instead of `command`.
 
     The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
@@ -88,6 +90,7 @@ def launch(
             "fence": None if fence is None else str(fence),
             "output": output,
             "group": group,
+            "limits": limits,
             "cpus": cpus,
             "umask": UMASK,
             "input": text,

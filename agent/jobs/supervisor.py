@@ -167,7 +167,7 @@ class Supervisor:
             instance.facts.id for instance in self.instances()
         }
         await self._files.sweep_secrets(self.alive() | self.orphans)
-        await to_thread.run_sync(cgroups.sweep, self._cgroup_root)
+        await to_thread.run_sync(cgroups.sweep, self._cgroup_root, self.alive() | self.orphans)
 
     async def _adopt(self, directory: InstanceDirectory) -> None:
         stored = await to_thread.run_sync(read_instance, directory, self._node)
@@ -452,12 +452,11 @@ class Supervisor:
             if not has_socket:
                 env = {name: value for name, value in env.items() if name != "RM_JOB_SOCKET"}
             fence = self.fence if request.on_disconnect == "stop" else None
-            runner_input, group = "", ""
+            runner_input, group, limits = "", "", (request.memory_mib, instance.pinning.cpu_list)
             mounts = await self._files.write(request, directory, prepared.files)
             if request.image:
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
             elif self._cgroup_root:
-                limits = (request.memory_mib, instance.pinning.cpu_list)
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             result = await to_thread.run_sync(
                 lambda: launch(
@@ -470,6 +469,7 @@ class Supervisor:
                     fence=fence,
                     output=logs.output_config(self.logs, request, prepared.secrets_to_mask),
                     group=group,
+                    limits=limits,
                     cpus=() if runner_input else instance.pinning.cpus,
                     text=runner_input,
                     clear=(*containers.RUNNER, "clear") if runner_input else (),

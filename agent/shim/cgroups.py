@@ -7,6 +7,7 @@ then gets a sibling of the agent's cgroup. Like every module that the shim impor
 from __future__ import annotations
 
 import os
+from collections.abc import Container
 from contextlib import suppress
 
 AGENT_CGROUP = "agent"
@@ -88,14 +89,14 @@ def oom_reason(path: str, earlier_kills: int = 0) -> str:
     return f"over its {limit_mib} MiB of memory"
 
 
-def sweep(root: str) -> None:
-    """Remove empty cgroups left behind by a killed agent or shim."""
+def sweep(root: str, alive: Container[str]) -> None:
+    """Remove empty cgroups left behind by a killed agent or shim. A slot that is `alive` may just be idle."""
     try:
         names = os.listdir(root) if root else []
     except OSError:
         return
     for name in names:
-        if name.startswith("job-"):
+        if name.startswith("job-") and name.removeprefix("job-") not in alive:
             remove(os.path.join(root, name))
 
 

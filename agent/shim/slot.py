@@ -159,7 +159,7 @@ def _task_request(request: dict[str, Any], task: dict[str, Any]) -> dict[str, An
 
 
 def _task_environment(env: dict[str, str], task: dict[str, Any]) -> dict[str, str]:
-    """The job's own variables have the lowest precedence, as in any other instance."""
+    """Secrets and rmctl's variables override the job's own, as in any other instance."""
     return {**task["env"], **env, **task["provided"]}
 
 
@@ -181,6 +181,8 @@ class TaskProcess(Child):
     def start(self) -> tuple[int, str] | None:
         request = self._request
         if request["group"]:
+            if not os.path.isdir(request["group"]):  # systemd removes empty cgroups when the agent's unit stops
+                cgroups.create(os.path.dirname(request["group"]), request["instance"], *request["limits"])
             self._earlier_oom_kills = cgroups.count_oom_kills(request["group"])
         if not self._is_spawned:
             return super().start()

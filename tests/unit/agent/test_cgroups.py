@@ -12,6 +12,8 @@ from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
 from rmctl.agent.shim import cgroups
+from rmctl.agent.shim.files import replace_json
+from rmctl.agent.shim.task_record import BATCH_FILE, DOORBELL_FILE, read_record
 
 MIB = 1024 * 1024
 
@@ -87,10 +89,38 @@ def test_a_job_runs_without_a_cgroup_if_the_kernel_provides_none(tmp_path: Path)
 def test_empty_cgroups_are_swept(tmp_path: Path):
     (tmp_path / "job-old").mkdir()
     (tmp_path / "agent").mkdir()
+    (tmp_path / "job-idle-slot").mkdir()
     a_group(tmp_path)
-    cgroups.sweep(str(tmp_path))
-    cgroups.sweep("")
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["agent", "job-i-1"]
+    cgroups.sweep(str(tmp_path), {"idle-slot"})
+    cgroups.sweep("", ())
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["agent", "job-i-1", "job-idle-slot"]
+
+
+def test_a_slot_recreates_a_cgroup_that_was_removed_while_it_was_idle(tmp_path: Path):
+    group, directory = tmp_path / "job-i-1", InstanceDirectory(tmp_path / "i-1")
+    directory.create({})
+    os.mkfifo(directory.path / DOORBELL_FILE)
+    tasks = [
+        {"index": index, "attempt": 1, "command": ["rmdir", str(group)], "env": {}, "provided": {}} for index in (0, 1)
+    ]
+    replace_json(directory.path / BATCH_FILE, {"number": 1, "last": True, "send_outputs": False, "tasks": tasks})
+    cwd = os.open(tmp_path, os.O_RDONLY)
+    launch(
+        ForkClient(),
+        directory,
+        command=("rmdir",),
+        env={"PATH": os.defpath},
+        cwd=cwd,
+        grace=1,
+        fence=None,
+        output={"folder": str(tmp_path / "logs"), "keep": 1 << 20, "secrets": [], "facts": {}},
+        group=cgroups.create(str(tmp_path), "i-1", 0, "0"),
+        limits=(0, "0"),
+        slot=True,
+    )
+    os.close(cwd)
+    directory.wait_for_shim()
+    assert [task.code for task in read_record(directory.path).exits] == [0, 0]
 
 
 @pytest.mark.parametrize(
