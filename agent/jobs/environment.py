@@ -102,7 +102,11 @@ def build(
     In increasing order of precedence, it consists of variables inherited from the agent's environment (`agent`), the
     job's variables, and those set by rmctl. `node_gpus` holds the IDs of all GPUs that the node reports.
     """
-    inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
+    inherited = {
+        name: text
+        for name, text in agent.items()
+        if (name in INHERITED or name.startswith(INHERITED_PREFIX)) and name not in request.task_env
+    }
     for field, variables in (("env", request.env), ("env", request.task_env), ("secretEnv", secrets)):
         for name, text in variables.items():
             _check_variable(field, name, text)
