@@ -25,9 +25,12 @@ Mounts = Mapping[str, str]
 
 
 def version_of(request: StartRequest, files: Sequence[JobFile], key: bytes) -> str:
-    """Return the name of the files' directory, or an empty string if there are none. `key` protects the secrets."""
+    """Return the name of the files' directory, or an empty string if there are none. `key` protects the secrets.
+
+    A container always gets a directory, because the parent holds the mounts of other versions, which it must not edit.
+    """
     content = (request.job_uid, bool(request.image), request.container.user, sorted(map(astuple, files)))
-    return f"files-{digest_of(encode_json(content), key)[:16]}" if files else ""
+    return f"files-{digest_of(encode_json(content), key)[:16]}" if files or request.image else ""
 
 
 class SharedFiles:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.records.images import JOB_DIRECTORY
 from rmctl.resources.records.task_report import TaskBatch
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine
 from tests.support.scripted_arrays import Array, a_batch, outcomes
@@ -59,6 +60,17 @@ async def test_each_task_gets_a_new_container_with_the_shared_files(server: Scri
     ]
     await array.run(a_batch(3, [], last=True))
     assert ((await array.exit()).exit.code, site.podman("ps", "--all", "--quiet")) == (0, "")
+
+
+async def test_a_container_cannot_see_the_mounts_of_another_version(server: ScriptedServer, site: Site) -> None:
+    script = f"busybox ls -A {JOB_DIRECTORY}"
+    array = Array.of(server, script, image=f"{site.registry}/shell:1", files=[wire.File(path="/config")])
+    await array.start_slots(a_batch(1, [], last=True))
+    await array.exit()
+    del array.start.files[:]
+    await array.start_slots(a_batch(1, [0], last=True), first=1)
+    (result,) = (await array.exit(1)).progress.results
+    assert (result.exit.code, (await array.output(0, result, 1)).data) == (0, b"")
 
 
 async def test_a_task_container_is_measured_and_is_removed_if_its_shim_dies(server: ScriptedServer, site: Site) -> None:
