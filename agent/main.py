@@ -19,6 +19,7 @@ from pathlib import Path
 
 import anyio
 import structlog
+from anyio.abc import TaskGroup
 
 from rmctl.agent import signals
 from rmctl.agent.containers.images import ImageManager
@@ -37,6 +38,7 @@ from rmctl.agent.server import identity
 from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.connection import ServerConnection
 from rmctl.agent.server.epoch import EpochFile
+from rmctl.agent.server.hello_instances import list_instances
 from rmctl.agent.server.identity import TrustStore
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
@@ -47,7 +49,6 @@ from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, replace
 from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.translate import instance_to_wire
 from rmctl.resources.names import label_problem
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.agent_report import Instance
@@ -174,12 +175,15 @@ class Agent:
         trust = TrustStore(settings.data / "ca.pem", self._token.ca_sha256 if self._token is not None else "")
         self._connection = ServerConnection(settings.server, parts, trust, self._hello, self._receive_welcome)
         self._announced = False
+        self._postponed_exits: list[Instance] = []
+        self._tasks: TaskGroup | None = None
 
     async def serve(self) -> None:
         """Adopt a previous agent's jobs, then maintain the server connection until cancelled."""
         for line in self._journal.corrupt_lines:
             log.error("skipped a corrupt journal line and saved it to journal.damaged", bytes=len(line))
         async with anyio.create_task_group() as watching:
+            self._tasks = watching
             self._supervisor.open(watching)
             self._supervisor.shims.ensure_server()
             await self._supervisor.adopt()
@@ -260,13 +264,6 @@ class Agent:
             await self._tails.ship(instance)
         await self._outbox.report(facts, progress)
 
-    def _describe(self, facts: Instance) -> wire.Instance:
-        """Return an instance's entry in a Hello."""
-        message = instance_to_wire(facts)
-        if isinstance(slot := self._supervisor.find(facts.id), SlotInstance):
-            message.progress.CopyFrom(slot.report_in_hello())
-        return message
-
     def _read_blob(self, project: str, digest: str) -> AsyncGenerator[wire.BlobChunk, None]:
         return self._connection.read_blob(wire.BlobRequest(credential=self._credential, project=project, digest=digest))
 
@@ -280,6 +277,7 @@ class Agent:
         del self._inventory.drivers[self._permanent_drivers :]
         if self._images.version:
             self._inventory.drivers.add(id="container", version=self._images.version, kinds=["image"])
+        instances, self._postponed_exits = list_instances(self._supervisor, self._outbox.add_slot_message)
         return wire.Hello(
             node=self._settings.node,
             credential=self._credential,
@@ -288,14 +286,20 @@ class Agent:
             boot_id=boot_id(),
             agent_version=VERSION,
             inventory=self._inventory,
-            instances=map(self._describe, self._supervisor.list_reportable()),
+            instances=instances,
             report_seq=self._journal.last_report,
             kept=list_job_directories(self._supervisor)[:MAX_JOB_DIRECTORIES],
             epoch=self._epoch.get(),
             orphans=sorted(self._supervisor.orphans)[:MAX_ORPHANS],
         )
 
+    def _report_postponed_exits(self) -> None:
+        assert self._tasks is not None, "call serve() first"
+        for facts in self._postponed_exits:
+            self._tasks.start_soon(supervised, self._report, facts)
+
     def _receive_welcome(self, welcome: wire.Welcome) -> None:
+        self._report_postponed_exits()
         if welcome.credential:
             self._credential = welcome.credential
             replace(self._credential_file, self._credential.encode() + b"\n")

@@ -74,6 +74,13 @@ async def test_references_are_resolved_per_task(server: ScriptedServer) -> None:
     ]
 
 
+async def test_a_tasks_variable_overrides_the_agents(server: ScriptedServer) -> None:
+    array = Array.of(server, command=["printenv", "PATH"], env={"PATH": f"{os.defpath}:/${{task.index}}"})
+    await array.start_slots(a_batch(1, [4], last=True))
+    (result,) = (await array.exit()).progress.results
+    assert (await array.output(4, result)).data == f"{os.defpath}:/4\n".encode()
+
+
 async def test_a_missing_program_fails_the_task_but_not_the_slot(server: ScriptedServer) -> None:
     array = Array.of(server, command=["${param.program}"])
     tasks = (Task(0, 1, {"program": "no-such-program"}), Task(1, 1, {"program": "true"}))
@@ -234,6 +241,31 @@ async def test_a_restarted_agent_reports_what_happened_while_it_was_down(server:
     await finishing.run(a_batch(1, [0, 1]))
     await finishing.run(a_batch(2, [2], last=True))
     assert (outcomes((await finishing.exit()).progress), finishing.started) == ([(2, "exit 0")], [0, 1, 2])
+
+
+async def test_results_that_do_not_fit_in_a_hello_follow_it(server: ScriptedServer) -> None:
+    array = Array.of(server, BLOCK_IN_TASK_1)
+    await array.start_slots(a_batch(1, [0]), a_batch(1, [1], last=True))
+    await array.progress(1, 1)
+    task = await array.blocked_pid()
+    await server.kill_agent()
+    os.kill(task, signal.SIGKILL)
+    await gone(server.instances[array.id(1)].pid)
+    server.received.clear()
+    hello = await server.start_agent(
+        first="from rmctl.agent.server import hello_instances as h; h.MAX_RESULT_BYTES = 0"
+    )
+    listed = [slot for slot in hello.instances if slot.job_uid == array.start.job_uid]
+    assert [(slot.state, slot.progress.batch, outcomes(slot.progress)) for slot in listed] == [
+        (wire.RUNNING, 1, []),
+        (wire.STOPPING, 1, []),
+    ]
+    assert outcomes(await array.progress(1, 1)) == [(0, "exit 0")]
+    assert outcomes((await array.exit(1)).progress) == [(1, "exit None")]
+    await array.run(a_batch(2, [], last=True))
+    await array.exit()
+    await server.kill_agent()
+    await server.start_agent()
 
 
 async def test_the_fence_ends_busy_and_idle_slots(server: ScriptedServer) -> None:

@@ -97,10 +97,10 @@ class ScriptedServer(AgentsServicer):
         await self.until(lambda: instance in self.instances and self.instances[instance].state == wire.EXITED)
         return self.instances[instance]
 
-    async def start_agent(self) -> wire.Hello:
-        """Start the agent, wait until it is ready for commands, and return its latest Hello."""
+    async def start_agent(self, first: str = "") -> wire.Hello:
+        """Start the agent, wait until it is ready, and return its latest Hello. `first` is Python setup code."""
         since = len(self.received)
-        argv = [sys.executable, "-c", RUN, json.dumps({"capacity": 4.0} | self._settings), ""]
+        argv = [sys.executable, "-c", RUN, json.dumps({"capacity": 4.0} | self._settings), first]
         with (self.directory / "agent.out").open("ab") as output:
             self.agent = subprocess.Popen(argv, stdout=output, stderr=output, start_new_session=True)  # noqa: ASYNC220
         await self.message("heartbeat", since=since)
