@@ -98,6 +98,21 @@ def test_a_directory_is_uploaded_once_replaced_and_rolled_back(fleet: Fleet, sou
     assert apply() == (2, "rmctl: error: ./src is 3 MiB, limit 1 MiB; largest: ckpt/")
 
 
+def test_a_restored_blob_is_downloaded_over_tls(source: Path) -> None:
+    with a_fleet() as site:
+        site.cwd, backup = source.parent, str(source.parent / "backup.db")
+        server = site.server()
+        assert [site.rmctl("apply", "-f", "-", stdin=BUNDLE).code, site.rmctl("backup", backup).code] == [0, 0]
+        server.popen.terminate()
+        server.popen.wait()
+        assert site.rmctl("restore", backup, "--replace").code == 0
+        site.server("--agents", "tls://127.0.0.1:0")
+        assert site.rmctl("resume", "server").code == 0
+        port = site.rmctl("server", "status", "-o", "jsonpath={.agents[1]}").out.strip().rpartition(":")[2]
+        site.agent("node-t", "--server", f"tls://127.0.0.1:{port}")
+        until(lambda: site.rmctl("logs", "site").out, lambda output: output == shown("one"))
+
+
 def test_run_sends_a_directory_once_and_its_tasks_share_it(fleet: Fleet, source: Path) -> None:
     fleet.cwd = source
     first = fleet.rmctl("run", "--project=lab", "--send", ".", "--", "./show.sh")
