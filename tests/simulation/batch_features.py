@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from tests.simulation import array_features, blob_features, features, gang_features, queue_features, time_limit_features
+from tests.simulation import (
+    array_features,
+    blob_features,
+    dependency_features,
+    features,
+    gang_features,
+    queue_features,
+    time_limit_features,
+)
 
 MODULES = (
     features,
@@ -11,6 +19,7 @@ MODULES = (
     array_features,
     gang_features,
     queue_features,
+    dependency_features,
 )
 """Each has `TRAITS` and `ACTIONS`, as described in features.py. A trait may require the traits of earlier modules."""
 TRAITS = [trait for module in MODULES for trait in module.TRAITS]

@@ -45,11 +45,11 @@ class DependencyLaws(Laws):
             self.world.fail(f"{job.ref} starts as {command.instance}, but {job.spec.after} was never satisfied")
 
     def explains(self, job: Job) -> bool:
-        return _is_waiting(job)
+        return is_waiting_for_job(job)
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         for job in self.world.watcher.jobs.values():
-            if _is_waiting(job) and self._is_satisfied(job):
+            if is_waiting_for_job(job) and self._is_satisfied(job):
                 yield f"{job.ref} is still waiting, although {job.spec.after} is satisfied"
 
     def _is_satisfied(self, job: Job) -> bool:
@@ -79,6 +79,6 @@ def _has_reached(job: Job, goal: str) -> bool:
     return job.status.run_fingerprint == run_fingerprint(job.spec) and (is_ready or job.status.phase in PHASES[goal])
 
 
-def _is_waiting(job: Job) -> bool:
+def is_waiting_for_job(job: Job) -> bool:
     ready = conditions.find(job.status.conditions, "Ready")
     return ready is not None and ready.reason == "WaitingForJob"

@@ -17,6 +17,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
+from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.disruption_laws import ready_instance, same_group
 
 if TYPE_CHECKING:
@@ -193,6 +194,7 @@ class RolloutLaws:
                 rollout.is_active
                 and owner.spec.update.ready_timeout_seconds is not None
                 and not _is_untried(owner, jobs)
+                and not any(map(is_waiting_for_job, jobs))  # DependencyLaws checks that the wait is justified
             ):
                 yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"
             if not rollout.is_active and self._world.mix is not None:

@@ -13,7 +13,7 @@ class TimeLimitLaws(Laws):
     def notified(self, note: object) -> None:
         if isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job):
             last, status = job.status.last_exit, job.status
-            if last is not None and last.cause == "timeLimit" and status.phase == "backoff":
+            if last is not None and last.cause == "timeLimit" and status.phase == "backoff" and status.owes_restart:
                 self.world.fail(f"{job.ref} is restarted after its time limit")
 
     def committed(self, notes: Sequence[object]) -> None:
