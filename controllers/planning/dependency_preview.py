@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from rmctl.controllers.dependencies import awaits_dependencies
 from rmctl.controllers.expansion import ExpectedJob
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job.holders import find_awaited
+from rmctl.controllers.kinds.job.holders import find_awaited, is_restarting
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
@@ -50,6 +50,7 @@ def describe_waits(reader: FleetReader, bundle: Bundle, change: BundleChange, de
     is_new_run = job is None or change.restarts(desired)
     if is_new_run or (job is not None and awaits_dependencies(job)):
         yield from (f"{name} to {GOAL_VERBS[goal]}" for name, goal in spec.after.items())
-    if job is None or (not job.status.node and (is_new_run or job.status.phase == "pending")):
+    is_unstarted = job is not None and job.status.phase == "pending" and not is_restarting(spec, job.status)
+    if job is None or (not job.status.node and (is_new_run or is_unstarted)):
         reservation = find_awaited(reader.unbooked_reservations(spec.pool, bundle.project), spec, reader.now)
         yield from () if reservation is None else (f"{reservation.ref} to be booked",)

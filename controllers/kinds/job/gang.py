@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.instance_description import GPU
-from rmctl.controllers.kinds.job import effects, instances, launches, messages, permits
+from rmctl.controllers.kinds.job import effects, exits, instances, launches, messages, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running
+from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
 from rmctl.controllers.kinds.job.recovery import (
     NO_EXCLUSION,
     mark_failed,
@@ -74,6 +74,8 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         builder = _restart(builder, newest)
     elif _has_lost_members(builder, others) or _has_missed_start(builder, others):
         builder = _restart(builder, builder.status.next_attempt)
+    else:
+        builder = _recover_from_rejection(builder)
     if stage_of(builder.status) == "joined":
         builder = with_stage(builder, "waiting")  # it joins again if it still needs a node
     if (claim := builder.wanted_claim) is not None:
@@ -96,10 +98,16 @@ def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
         placed = (other for other in others if other.status.attempt == attempt and is_current(other))
         is_placed = any(stage_of(other.status) in PLACED_STAGES for other in placed)
         return is_placed and stage_of(builder.status) not in PLACED_STAGES
-    begin = builder.view.effects.get(instances.parse_id(builder.wanted).begin_key)
-    if begin is None:
-        return isinstance(state, Exited | Missing | NodeLost)
-    return begin.state == "rejected" and _is_prepared(builder)
+    is_begun = instances.parse_id(builder.wanted).begin_key in builder.view.effects
+    return not is_begun and isinstance(state, Exited | Missing | NodeLost)
+
+
+def _recover_from_rejection(builder: DecisionBuilder) -> DecisionBuilder:
+    """Treat a prepared instance that its node refuses to launch like any other rejected start."""
+    claim, begin = builder.wanted_claim, builder.view.effects.get(instances.parse_id(builder.wanted).begin_key)
+    if claim is None or begin is None or begin.state != "rejected" or not _is_prepared(builder):
+        return builder
+    return exits.after_end(builder, claim, StartRefused(begin))
 
 
 def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:

@@ -19,7 +19,7 @@ from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.nomination import fits_when_empty
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job import Job, Refusal
+from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed
@@ -52,7 +52,9 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     if job.spec.rank > 0:
         return _wait(builder, f"is waiting for its gang to be scheduled by {display_name(others[0])}", may_hold=True)
     builder = builder.with_status(refusals=_shared_refusals(builder, others))
-    members = [_member(builder, other) for other in (changed(job, status=builder.status), *others)]
+    jobs = (changed(job, status=builder.status), *others)
+    rejected = next((other.status for other in jobs if other.status.excluded_cause == "refused"), None)
+    members = [_member(builder, other, rejected) for other in jobs]
     if job.is_held_back and not any(member.held for member in members):
         return placement.join_backlog(_with_original_age(builder))
     return _place(builder, pool, members)
@@ -98,12 +100,16 @@ def _shared_refusals(builder: DecisionBuilder, others: Sequence[Job]) -> tuple[R
     return tuple(latest.values())
 
 
-def _member(leader: DecisionBuilder, job: Job) -> Member:
-    """Build a member's view of the gang. Unlike a single job, it does not avoid the node on which it failed."""
+def _member(leader: DecisionBuilder, job: Job, rejected: JobStatus | None) -> Member:
+    """Build a member's view of the gang. Unlike a single job, it does not avoid the node on which it failed.
+
+    `rejected` is the status of a member whose last start was rejected. The other members avoid that node too.
+    """
     view, owner = leader.view, owner_of(job.ref)
     everyone = (Sibling(leader.job.ref, SiblingSpec(leader.job.ref, leader.job.spec)), *view.siblings)
     status = updated(job.status, plans=leader.status.plans, refusals=leader.status.refusals)
-    status = status if status.excluded_cause == "refused" else updated(status, **NO_EXCLUSION)
+    if status.excluded_cause != "refused":
+        status = updated(status, **{field: rejected and getattr(rejected, field) for field in NO_EXCLUSION})
     nodes = filter(None, map(view.fleet.node, view.fleet.nodes_of(owner)))
     held = {name: node.name for node in nodes for name, claim in node.claims.items() if claim.owner == owner}
     siblings = tuple(sibling for sibling in everyone if sibling.ref != job.ref)

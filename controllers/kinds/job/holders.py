@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.controllers.expansion import BUNDLE_LABEL
+from rmctl.controllers.kinds.job import gang
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
 from rmctl.resources.names import JobKey, Ref
 from rmctl.store import resources
@@ -22,10 +23,14 @@ RECHECK_SECONDS = 30.0
 def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a job that must wait for its reservation, or None if it may be scheduled.
 
-    A job that is restarting does not wait, so a new reservation cannot keep a service down.
+    A job that is restarting does not wait, so a new reservation cannot keep a service down. Nor does a member
+    of a gang that is restarting, because the capacity that the other members retain could block the reservation.
     """
     job, now = builder.job, builder.now
-    if not builder.view.unbooked or builder.ended_claims or builder.status.owes_restart:
+    if not builder.view.unbooked or builder.ended_claims or is_restarting(job.spec, builder.status):
+        return None
+    members = gang.other_members(builder) if gang.is_member(builder) else ()
+    if any(member.status.owes_restart or member.status.node for member in members):
         return None
     reservation = find_awaited(builder.view.unbooked, job.spec, now)
     if reservation is None:
@@ -34,6 +39,12 @@ def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     waiting = builder.without_instance().with_status(phase="pending").blocked_by(ready.reason, str(reservation.ref))
     waiting = waiting.adding(enqueue=(reservation.ref,) if reservation.status.priority != job.spec.priority else ())
     return waiting.report(ready, next_reconcile=now + RECHECK_SECONDS)
+
+
+def is_restarting(spec: JobSpec, status: JobStatus) -> bool:
+    """Return True if the job is replacing an instance of its current run, such as one that crashed or was evicted."""
+    is_numbered_per_run = spec.schedule is None and spec.gang_size is None
+    return status.owes_restart or (is_numbered_per_run and status.ever_ran and status.attempt > 1)
 
 
 def find_awaited(unbooked: Iterable[Reservation], job: JobSpec, now: float) -> Reservation | None:

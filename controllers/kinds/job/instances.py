@@ -104,7 +104,7 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
     """Return the instance's state. The agent's report takes precedence over the effect's outcome."""
     row = view.instance(claim.instance)
     if row is not None and not row.alive:
-        return Exited(row)
+        return Exited(row) if spec.gang_size is None else _state_of_exited_member(row, view)
     key = parse_id(claim.instance)
     start = start_of(view, claim.instance)
     if start is None and row is None:
@@ -119,6 +119,19 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
     if start.state == "indeterminate":
         return StartUnknown(start)
     return Missing() if _is_missing(start, key, view, now) else StartSent(start)
+
+
+def _state_of_exited_member(row: Instance, view: JobView) -> InstanceState:
+    """Tell a gang member's exit from a rejected start.
+
+    An agent that cannot launch a prepared instance reports it as exited, possibly before it rejects the command.
+    """
+    begin = view.effects.get(parse_id(row.id).begin_key)
+    if begin is None or begin.cancelled or row.started_at is not None:
+        return Exited(row)
+    if begin.state == "rejected":
+        return StartRefused(begin)
+    return StartSent(begin) if not begin.final and view.node(row.node).connected else Exited(row)
 
 
 def may_have_started(state: InstanceState | None) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 
 from rmctl.controllers.fleet.turn import TooLarge, total_demand
 from rmctl.controllers.fleet.view import claim_of
@@ -48,6 +49,9 @@ def check(
         return None
     replaced = total_demand(map(claim_of, builder.ended_claims), fleet)
     inside = None if placed is None else placed.reservation
+    if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
+        # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
+        requests = [replace(request, start=start) for request in requests]
     return turn.check(requests, fleet, policy, fits=placed is not None, inside=inside, replaced=replaced)
 
 

@@ -8,18 +8,20 @@ from typing import Any
 
 import pytest
 
+from rmctl.agent.errors import PORT_TAKEN
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.controllers.expansion import expand
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
+from rmctl.controllers.providers.agent_commands import Command, StartPrepared
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.records.effect import NO_IMAGE, Deferred, Rejected
+from rmctl.resources.records.effect import NO_IMAGE, ApplyResult, Deferred, Rejected
 from rmctl.resources.validation import Invalid
 from rmctl.store.capacity import ledger
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import BOOT_SECONDS, ElasticFleet, a_tier, elastic_fleet
+from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, Agent, ElasticFleet, a_tier, elastic_fleet
 
 LEADER, FOLLOWER = "job/g/primary/train", "job/g/primary/train-2"
 
@@ -98,6 +100,25 @@ def test_a_gang_avoids_a_node_that_rejects_a_member(fleet: ElasticFleet) -> None
     assert (nodes_held(fleet), fleet.get(LEADER).status.restarts.failed) == (["n2", "n3"], 0)
 
 
+@pytest.mark.parametrize("reports_exit_first", [False, True])
+def test_a_gang_avoids_a_node_that_cannot_launch_a_prepared_member(
+    fleet: ElasticFleet, monkeypatch: pytest.MonkeyPatch, reports_exit_first: bool
+) -> None:
+    execute = Agent.execute
+
+    def reject_on_n1(agent: Agent, command: Command) -> ApplyResult:
+        if agent.name != "n1" or not isinstance(command, StartPrepared):
+            return execute(agent, command)
+        if reports_exit_first:
+            agent.report(command.instance, state="exited", cause="exited", reason="port 29500/tcp is in use")
+        return Rejected("port 29500/tcp is in use", PORT_TAKEN)
+
+    monkeypatch.setattr(Agent, "execute", reject_on_n1)
+    fleet.apply("bundle/g", a_gang())
+    fleet.wait(fleet.is_running, 6)
+    assert (nodes_held(fleet), [job.status.restarts.failed for job in fleet.list("job")]) == (["n2", "n3"], [0, 0])
+
+
 def test_a_gang_whose_image_no_node_can_pull_stalls_until_it_is_restarted(fleet: ElasticFleet) -> None:
     fleet.refusal = lambda _agent, _start: Rejected("no such image", NO_IMAGE)
     fleet.apply("bundle/g", a_gang())
@@ -129,6 +150,17 @@ def test_a_queued_gang_collects_nodes_that_smaller_jobs_would_take(fleet: Elasti
     assert (fleet.condition(LEADER)[0], nodes_held(fleet), nodes_held(fleet, "later")) == ("Queued", [], [])
     fleet.delete("bundle/y")
     assert nodes_held(fleet) == ["n1", "n2", "n3"]
+
+
+def test_the_nomination_of_a_gang_with_a_start_time_does_not_change_as_time_passes(fleet: ElasticFleet) -> None:
+    """Every change to a nomination starts a round of offers, which would reconcile its owner again."""
+    fleet.apply("pool/local", {"queue": {"backfill": True}, "tiers": [FIXED | {"placementLeadMs": 300_000}]})
+    fleet.apply("bundle/first", a_gang())
+    start = rfc3339(fleet.clock.time + 200)
+    fleet.apply("bundle/g", a_gang(timeLimitSeconds=50, stopGraceSeconds=0, startDateTime=start))
+    before = fleet.get(LEADER).status.queue.nomination
+    fleet.advance(31, step=31)
+    assert (fleet.get(LEADER).status.queue.nomination, before.seconds) == (before, 50)
 
 
 def test_a_failure_restarts_every_member_in_place_and_counts_once(fleet: ElasticFleet) -> None:
@@ -265,4 +297,26 @@ def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet
         (planned,) = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
     assert (nodes_held(fleet), planned.waits_for) == ([], "reservation/g to be booked")
     fleet.delete("reservation/g")
+    assert fleet.is_running()
+
+
+WHOLE_FLEET = {"pool": "local", "amounts": {"vcpuMilli": 2000}, "gang": {"size": 3}, "holder": "g"}
+
+
+def test_a_restarting_gang_does_not_wait_for_a_reservation_that_it_is_blocking(fleet: ElasticFleet) -> None:
+    running(fleet)
+    fleet.exit(LEADER, 0)
+    fleet.apply("reservation/g", WHOLE_FLEET)
+    fleet.exit(FOLLOWER, 1)
+    fleet.wait(fleet.is_running, 6)
+
+
+def test_an_evicted_service_does_not_wait_for_a_new_reservation(fleet: ElasticFleet) -> None:
+    for name in ("g", "x", "y"):
+        fleet.apply(f"bundle/{name}", a_bundle(a_job_entry("web", requirements={"requiredCapacity": 2})))
+    fleet.apply("reservation/g", WHOLE_FLEET)
+    (node,) = nodes_held(fleet)
+    fleet.apply(f"drain/{node}", {"node": node, "force": True, "timeoutMs": 1000, "whenEmpty": "keep"})
+    fleet.wait(lambda: not nodes_held(fleet), 5)
+    fleet.delete("bundle/x")
     assert fleet.is_running()
