@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from http import HTTPStatus
 from http.client import HTTPConnection
 from typing import Any, NamedTuple
 
@@ -12,10 +13,10 @@ from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discover_kinds, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, parse_bundle_name
-from rmctl.cli.errors import UsageError
+from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
-from rmctl.cli.views.wire import Document, name, project_and_name, spec, status
+from rmctl.cli.views.wire import Document, metadata, name, project_and_name, spec, status
 from rmctl.resources.names import JobKey, job_key
 
 RESERVATION_ORDER = 40
@@ -58,6 +59,18 @@ def fetch_all(
     response = session.client.get(paths.collection(kind, project or session.project), query)
     items = [{"apiVersion": "rmctl/v1", "kind": kind.name, **item} for item in response.get("items", ())]
     return ResourceList(items, str((response.get("metadata") or {}).get("resourceVersion", "")))
+
+
+def with_usage(session: Session, jobs: list[Document], *, all_projects: bool) -> list[Document]:
+    """Add the field `usage` to the jobs that have a recent sample."""
+    try:
+        response = session.client.get(paths.USAGE, None if all_projects else {"project": session.project})
+    except ApiStatusError as error:
+        if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):  # an older server looks for a job "usage"
+            raise
+        return jobs
+    usages = {usage["uid"]: usage for usage in response["items"]}
+    return [{**job, "usage": usage} if (usage := usages.get(metadata(job).get("uid"))) else job for job in jobs]
 
 
 def select_targets(session: Session, kind: KindName, selector: str) -> list[Target]:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from rmctl.cli.client.fetching import fetch_all
+from rmctl.cli.client.fetching import fetch_all, with_usage
 from rmctl.cli.client.kinds import JOB, NODE, POOL, find_kind
 from rmctl.cli.client.projects import other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
@@ -19,7 +19,7 @@ from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
 from rmctl.cli.typer_app import AllProjects
 from rmctl.cli.views.claims import Row, node_table, pool_table, project_table
 from rmctl.cli.views.summary import PROJECT
-from rmctl.cli.views.usage import format_job_usage, used_vcpus, with_usage
+from rmctl.cli.views.usage import format_job_usage, used_vcpus
 from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
 from rmctl.resources.quantities import format_number, format_requirements
 

@@ -1,26 +1,9 @@
-"""Fetches and formats the resource usage of jobs, for `rmctl top jobs`."""
+"""Formats the resource usage of jobs, for `rmctl top jobs`."""
 
 from __future__ import annotations
 
-from http import HTTPStatus
-
-from rmctl.cli.client import paths
-from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError
-from rmctl.cli.views.wire import Document, metadata
+from rmctl.cli.views.wire import Document
 from rmctl.resources.quantities import format_bytes, format_number
-
-
-def with_usage(session: Session, jobs: list[Document], *, all_projects: bool) -> list[Document]:
-    """Add the field `usage` to the jobs that have a recent sample."""
-    try:
-        response = session.client.get(paths.USAGE, None if all_projects else {"project": session.project})
-    except ApiStatusError as error:
-        if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):  # an older server looks for a job "usage"
-            raise
-        return jobs
-    usages = {usage["uid"]: usage for usage in response["items"]}
-    return [{**job, "usage": usage} if (usage := usages.get(metadata(job).get("uid"))) else job for job in jobs]
 
 
 def used_vcpus(item: Document) -> float:
