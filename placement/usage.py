@@ -60,6 +60,11 @@ class PoolUsage:
             holds.append(Hold(demand[resource], claim.start, end, claim.reservation, claim.inside))
         return holds
 
+    def job_ends(self, project: str) -> list[float]:
+        """Return the expected end times of the project's jobs outside reservations, earliest first."""
+        self._refresh()
+        return sorted({claim.end for claim, _demand in self._jobs[project].values() if claim.end is not None})
+
     def used(self, project: str, resource: str, now: float) -> int:
         """Return the amount in use now. A job inside a reservation counts once."""
         return held_at(self.holds(project, resource, now), now)

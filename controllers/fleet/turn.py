@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -151,13 +152,26 @@ class Turn:
         exchange, and `fleet` must already exclude it. A change that needs no more than that is always allowed.
         """
         start = self.now if request.at_once else request.start
+        return self._exceeded_during(start, request.end, request.pool, demand, fleet, inside=inside, replaced=replaced)
+
+    def _exceeded_during(
+        self,
+        start: float | None,
+        end: float | None,
+        pool: str,
+        demand: Demand,
+        fleet: FleetView,
+        *,
+        inside: str | None = None,
+        replaced: Demand | None = None,
+    ) -> str | None:
         for resource, limit in self.limits.items():
             if demand[resource] <= (replaced or Demand())[resource]:
                 continue
-            holds = fleet.usage(request.pool).holds(self.project, resource, self.now, start=start)
+            holds = fleet.usage(pool).holds(self.project, resource, self.now, start=start)
             holds += self._nominated_holds(resource)
-            own = Hold(demand[resource], start, request.end, inside, inside is not None)
-            if peak([*holds, own], start, request.end) > max(milli(limit), peak(holds, start, request.end)):
+            own = Hold(demand[resource], start, end, inside, inside is not None)
+            if peak([*holds, own], start, end) > max(milli(limit), peak(holds, start, end)):
                 return resource
         return None
 
@@ -194,8 +208,10 @@ class Turn:
         latest = max((nominee.precedence[1] for nominee in self.ahead), default=0.0)
         since = round(max(self.now, latest + 0.001), 3) if current is None else current.since
         amounts = {resource: amount / 1000 for resource, amount in sorted(demand.items()) if amount}
+        seconds = None if end is None else round(end - start, 3)
         if at_limit:
-            return Nomination(since=since, amounts=amounts)
+            within_limits = self._find_start_within_limits(requests[0].pool, demand, seconds, fleet)
+            return Nomination(since=since, amounts=amounts, start=_rounded_up(within_limits), seconds=seconds)
         with fleet.with_claims(self.held_claims()):
             expected = forecast(requests, fleet, policy, self.contender.nodes)
         if expected is None:
@@ -204,9 +220,27 @@ class Turn:
             since=since,
             amounts=amounts,
             nodes=tuple(map(_nominated_node, expected.claims)),
-            start=None if expected.start is None else math.ceil(round(expected.start * 1000, 3)) / 1000,
-            seconds=None if end is None else round(end - start, 3),
+            start=_rounded_up(expected.start),
+            seconds=seconds,
         )
+
+    def _find_start_within_limits(
+        self, pool: str, demand: Demand, seconds: float | None, fleet: FleetView
+    ) -> float | None:
+        """Return when enough of the project's jobs are expected to have ended.
+
+        Returns None if that depends on a job without a time limit, or while a job is overdue and may end at any moment.
+        """
+        ends = fleet.usage(pool).job_ends(self.project)
+        if not ends or ends[0] <= self.now:
+            return None
+
+        def is_within_limits(start: float) -> bool:
+            end = None if seconds is None else start + seconds
+            return self._exceeded_during(start, end, pool, demand, fleet) is None
+
+        index = bisect_left(ends, True, key=is_within_limits)
+        return ends[index] if index < len(ends) else None
 
 
 def family_of(project: str, spec: JobSpec) -> Hashable:
@@ -223,6 +257,11 @@ def family_of(project: str, spec: JobSpec) -> Hashable:
 
 def total_demand(claims: Iterable[Claim], fleet: FleetView) -> Demand:
     return sum((demand_of_claim(claim, fleet.node(claim.node)) for claim in claims), Demand())
+
+
+def _rounded_up(instant: float | None) -> float | None:
+    """Round to the precision of a stored time, without moving a start before the end that it follows."""
+    return None if instant is None else math.ceil(round(instant * 1000, 3)) / 1000
 
 
 def _nominated_node(claim: Claim) -> NominatedNode:

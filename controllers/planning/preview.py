@@ -27,7 +27,7 @@ from rmctl.controllers.planning.bundle_change import (
 from rmctl.controllers.planning.dependency_preview import claims_of, describe_waits, ended_entries
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
-from rmctl.controllers.planning.queue_position import describe_position
+from rmctl.controllers.planning.queue_position import describe_holds, describe_position
 from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.provisioner import Assignment, Provisioner
@@ -144,16 +144,21 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         book_other_members(SiblingSpec(job.ref, job.spec), specs, view, policy, tx.now)
     request, result, *_ = provisioner.assign(request, view, PLANNED, full=True)
     job_trace = trace_of(result, request, view, policy)
-    if position:
-        return Explanation(job_trace.sentence, _nodes(job_trace), (), None, result.rejections, position)
+    if position and turn is not None:
+        nodes = _nodes(job_trace, describe_holds(turn, request))
+        return Explanation(job_trace.sentence, nodes, (), None, result.rejections, position)
     is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
     suggestions = would_fit(request, view, policy) if is_stuck else ()
     command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
-    return Explanation(job_trace.sentence, _nodes(job_trace), suggestions, command, result.rejections)
+    return Explanation(job_trace.sentence, _nodes(job_trace, {}), suggestions, command, result.rejections)
 
 
-def _nodes(job_trace: Trace) -> tuple[tuple[str, str], ...]:
-    return tuple((node.node, "; ".join(node.refusals) or node.verdict) for node in job_trace.nodes)
+def _nodes(job_trace: Trace, holds: dict[str, str]) -> tuple[tuple[str, str], ...]:
+    rows = []
+    for node in job_trace.nodes:
+        held = (holds[node.node],) if node.refusals and node.node in holds else ()
+        rows.append((node.node, "; ".join((*node.refusals, *held)) or node.verdict))
+    return tuple(rows)
 
 
 def _suggested(suggestion: Suggestion) -> str:

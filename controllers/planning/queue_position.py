@@ -24,6 +24,8 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     demand = demand_of([request] * (job.spec.gang_size or 1))
     if resource := turn.exceeded_limit(request, demand, fleet):
         prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
+        if nomination is not None and not nomination.nodes and (start := turn.contender.window(now)[0]) is not None:
+            prospect += f"; expected to be within the limit by {_format_start(start, now)}"
     elif nomination is not None and nomination.nodes:
         prospect = f"{describe_held(nomination)}; {_describe_start(nomination, request, fleet, now)}"
     elif any(nominee.nodes for nominee in turn.ahead):
@@ -45,12 +47,26 @@ def _describe_start(nomination: Nomination, request: Request, fleet: FleetView, 
     if nomination.start is not None and nomination.start <= now:
         return "expected to start as soon as the jobs there have stopped"
     if nomination.start is not None:
-        return f"expected start by {format_local_time(nomination.start + 59.999, now, 'UTC')} UTC"
+        return f"expected start by {_format_start(nomination.start, now)}"
     endless = (claim for held in nomination.nodes for claim in _blockers(held, request, fleet) if claim.end is None)
     blocker = next(endless, None)
     if blocker is None:
         return "start unknown"
     return f"start unknown: {visible_owner_name(request, blocker.owner)} on {blocker.node} has no time limit"
+
+
+def _format_start(start: float, now: float) -> str:
+    """Round up to the minute."""
+    return f"{format_local_time(start + 59.999, now, 'UTC')} UTC"
+
+
+def describe_holds(turn: Turn, request: Request) -> dict[str, str]:
+    """Say, by node, which queued jobs capacity is held for while the request would run. It does not count as free."""
+    owners: dict[str, dict[str, None]] = {}
+    for claim in turn.held_claims():
+        if claim.overlaps(turn.now, request.end):
+            owners.setdefault(claim.node, {})[visible_owner_name(request, claim.owner)] = None
+    return {node: f"capacity is held for {', '.join(names)}" for node, names in owners.items()}
 
 
 def _blockers(held: NominatedNode, request: Request, fleet: FleetView) -> list[Claim]:

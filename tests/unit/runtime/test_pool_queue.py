@@ -392,6 +392,44 @@ def test_a_large_job_is_not_starved_by_its_own_projects_limit(pool):
     assert (stage.states("large"), stage.running("sweep")) == (["n1"], 0)
 
 
+def test_short_jobs_fill_the_gap_before_a_nomination_at_the_limit(pool, fleet):
+    stage = pool({**BACKFILL, **limited(gpu=4)}, nodes=2)
+    stage.submit("first", seconds=100)
+    stage.submit("second", seconds=500)
+    end = stage.job("first").status.started_at + 100
+    stage.submit("large", 3, seconds=60)
+    nomination = stage.job("large").status.queue.nomination
+    assert (nomination.nodes, nomination.start) == ((), pytest.approx(end, abs=0.002))
+    expected = format_local_time(nomination.start + 59.999, fleet.clock.time, "UTC")
+    assert stage.why("large").endswith(f"is using 2 of its 4 gpu; expected to be within the limit by {expected} UTC.")
+    for name, seconds in (("long", 200), ("endless", None), ("short", 20)):
+        stage.submit(name, seconds=seconds)
+    assert [stage.running(name) for name in ("long", "endless", "short")] == [0, 0, 1]
+    stage.finish("short")
+    stage.finish("first")
+    assert [stage.running(name) for name in ("large", "long", "endless")] == [1, 0, 0]
+
+
+def test_nothing_is_backfilled_at_the_limit_behind_a_job_without_a_time_limit(pool):
+    stage = pool({**BACKFILL, **limited(gpu=4)}, nodes=2)
+    stage.submit("endless")
+    stage.submit("first", seconds=100)
+    stage.submit("large", 4)
+    stage.submit("short", seconds=20)
+    assert (stage.job("large").status.queue.nomination.start, stage.running("short")) == (None, 0)
+
+
+@pytest.mark.parametrize(("name", "shown"), [("large", "large/primary/j (queued)"), ("nlp/large", "another project")])
+def test_why_names_the_job_that_a_node_is_held_for(pool, fleet, name, shown):
+    stage = pool(BACKFILL)
+    stage.submit("running", 2, seconds=100)
+    stage.submit(name, 4)
+    stage.submit("long", seconds=200)
+    report = str(fleet.why_of(stage.job("long")))
+    assert "capacity is held for " in report
+    assert shown in report
+
+
 def test_a_reservation_collects_capacity_and_respects_nominations(pool):
     stage = pool(BACKFILL)
     stage.submit("sweep", count=2)
