@@ -56,6 +56,8 @@ def format_requirements(requirements: Mapping[str, Any]) -> str:
         parts.append(f"{requirements['requiredMemoryMiB']} MiB memory")
     if requirements.get("requiredGpuCapacity"):
         parts.append(f"{format_number(requirements['requiredGpuCapacity'])} gpu")
+    asks = requirements.get("devices") or ()
+    parts += [f"{ask.get('count') or format_milli(ask['units'])} {ask['class']}" for ask in asks]
     return ", ".join(
         [*parts, *requirements.get("requiredHostPorts", ()), *requirements.get("requiredCapabilities", ())]
     )

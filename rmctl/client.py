@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from types import UnionType
 from typing import TypedDict, Unpack
 
 from rmctl.cli.client import one_offs, paths
@@ -13,6 +14,7 @@ from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import target_named
+from rmctl.cli.client.tasks import describe_result
 from rmctl.cli.client.uploads import Sent
 from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError as Error
@@ -92,7 +94,8 @@ class Client:
         **options: Unpack[Options],
     ) -> Job:
         """Start an array with one task per item of `params`, numbered from 0."""
-        array = Array({"list": [dict(item) for item in params], "retries": retries}, concurrency)
+        tasks = [_parameters(item, f"params[{index}]") for index, item in enumerate(params)]
+        array = Array({"list": tasks, "retries": retries}, concurrency)
         return self._start(_one_off(command, options)._replace(array=array))
 
     def job(self, name: str) -> Job:
@@ -143,7 +146,7 @@ class Job:
         if status(job)["phase"] == "completed":
             return
         for task in one_offs.list_tasks(session, self._bundle, "failed"):
-            yield Failure(task["index"], task.get("parameters") or {}, task["result"], _code(task))
+            yield Failure(task["index"], task.get("parameters") or {}, describe_result(task), _code(task))
         for task in one_offs.list_tasks(session, self._bundle, "pending"):
             yield Failure(task["index"], task.get("parameters") or {}, ready(job).message)
 
@@ -170,12 +173,32 @@ def _one_off(command: Sequence[str], options: Options) -> OneOff:
     for argument, value in (("command", command), ("after", after)):
         if isinstance(value, str):
             raise TypeError(f"{argument} must be a list, such as {value.split()!r}")
+    command, after, env = list(command), list(after), options.get("env", {})
+    for index, word in enumerate(command):
+        _check_type(word, f"command[{index}]", str, "a string")
+    for index, earlier in enumerate(after):
+        _check_type(earlier, f"after[{index}]", Job | str, "a Job or a string")
+    _check_type(env, "env", Mapping, "a mapping")
+    for name, text in env.items():
+        _check_type(text, f"env[{name!r}]", str, "a string")
     converted = {
         "send": os.fspath(options.get("send", "")),
         "after": [earlier.name if isinstance(earlier, Job) else earlier for earlier in after],
     }
     fields: Document = {**options, **converted}
     return OneOff(command, **fields)
+
+
+def _parameters(item: Mapping[str, Parameter], path: str) -> dict[str, Parameter]:
+    _check_type(item, path, Mapping, "a mapping")
+    for name, value in item.items():
+        _check_type(value, f"{path}[{name!r}]", Parameter, "a string, a number or a boolean")
+    return dict(item)
+
+
+def _check_type(value: object, path: str, expected: type | UnionType, description: str) -> None:
+    if not isinstance(value, expected):
+        raise TypeError(f"{path} must be {description}, got {value!r}")
 
 
 def _report_ignored(sent: Sent) -> None:

@@ -41,7 +41,13 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None]) -> Tar
     document = bundle_of(run, Resolved(bundle.name, pool, secrets.choice(GANG_PORTS), digest, after))
 
     def post(**query: str) -> None:
-        session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
+        try:
+            session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
+        except ApiStatusError as error:
+            if error.reason == "AlreadyExists":
+                hint = f"choose another name, or delete it and its output: rmctl delete {bundle}"
+                error.hint = session.scope_commands(hint)
+            raise
 
     if archive is not None:
         blob = LocalBlob(spec(document)["jobs"][0]["files"][ROOT], archive)

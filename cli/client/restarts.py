@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
 from rmctl.cli.errors import UsageError
 from rmctl.cli.views.wire import Document, spec, status
 from rmctl.resources.instants import rfc3339
@@ -15,7 +17,7 @@ from rmctl.resources.instants import rfc3339
 def restart_requests(
     session: Session, targets: Sequence[Target], *, failed: bool, everything: bool
 ) -> dict[Target, Document]:
-    """Return the spec change for each target. With `failed`, a job that has no failures is omitted.
+    """Return the spec change for each target. With `failed`, a target that has no failures is omitted.
 
     Raises UsageError, before anything is changed, if a target has an array but neither flag is set.
     """
@@ -25,21 +27,29 @@ def restart_requests(
     requests = {}
     for target in targets:
         document = fetch(session, target)
-        fields = _failed_fields(target, document) if failed else _fields(target, document, everything=everything)
+        if failed:
+            fields = _failed_fields(session, target, document)
+        else:
+            fields = _fields(target, document, everything=everything)
         if fields:
             requests[target] = dict.fromkeys(fields, now)
     return requests
 
 
-def _failed_fields(target: Target, document: Document) -> tuple[str, ...]:
+def _failed_fields(session: Session, target: Target, document: Document) -> tuple[str, ...]:
     if target.kind.name == "node-service":
         raise UsageError(f"{target}: --failed applies only to bundles and jobs")
     if target.kind.name == "bundle":
-        return ("retriedAt",)
-    has_failed = status(document).get("phase") == "dropped"
-    if spec(document).get("tasks"):
-        return ("retriedAt",) if has_failed or (status(document).get("tasks") or {}).get("failed") else ()
-    return ("restartedAt",) if has_failed else ()
+        jobs = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={target.name}"}, target.project).items
+        is_stuck = status(document).get("state") == "broken" or stalled_condition(document)
+        return ("retriedAt",) if is_stuck or any(map(_has_failures, jobs)) else ()
+    if not _has_failures(document):
+        return ()
+    return ("retriedAt",) if spec(document).get("tasks") else ("restartedAt",)
+
+
+def _has_failures(job: Document) -> bool:
+    return status(job).get("phase") == "dropped" or bool((status(job).get("tasks") or {}).get("failed"))
 
 
 def _fields(target: Target, document: Document, *, everything: bool) -> tuple[str, ...]:

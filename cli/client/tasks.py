@@ -19,3 +19,9 @@ def task_pages(session: Session, job: Target, state: str = "", *, page_size: int
         if not (token := metadata(page).get("continue")):
             return
         query["continue"] = token
+
+
+def describe_result(task: Document) -> str:
+    """Return how a task ended. A task that could not be started has no output, so its result includes the cause."""
+    reason = task.get("reason") if task.get("cause") == "exited" else None
+    return f"{task['result']}: {reason}" if reason else str(task["result"])

@@ -18,10 +18,10 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
-from rmctl.cli.commands.run_array import follow_array, parse_array
+from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
 from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff
-from rmctl.cli.output.durations import parse_duration
+from rmctl.cli.output.durations import parse_duration, parse_time_limit
 from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, blocker, ready, spec, status
@@ -124,7 +124,7 @@ def run(
         env=_environment(env or ()),
         keep_seconds=parse_duration(keep, "--keep") if keep else None,
         send=send,
-        time_limit_seconds=parse_duration(time_limit, "--time") if time_limit else None,
+        time_limit_seconds=parse_time_limit(time_limit, "--time") if time_limit else None,
         priority=priority,
         after=after or (),
         nodes=nodes,
@@ -140,7 +140,7 @@ def run(
     try:
         return _attach(session, one_off, bundle, timeout_seconds)
     except KeyboardInterrupt:
-        _delete(session, bundle)
+        _cancel(session, one_off, bundle)
         raise
 
 
@@ -163,7 +163,7 @@ def _attach(session: Session, one_off: OneOff, bundle: Target, timeout_seconds: 
     try:
         _await_start(session, job, timeout_seconds)
     except (Stalled, TimedOut):
-        _delete(session, bundle)
+        _cancel(session, one_off, bundle)
         raise
     if one_off.array is not None:
         return follow_array(session, bundle)
@@ -350,8 +350,9 @@ def _exit_code(job: Document) -> int:
     return int(last["code"])
 
 
-def _delete(session: Session, bundle: Target) -> None:
+def _cancel(session: Session, one_off: OneOff, bundle: Target) -> None:
     try:
-        delete(session, bundle)
+        if one_off.array is None or not stop_if_it_has_results(session, bundle):
+            delete(session, bundle)
     except CliError as error:
         print_info(session.scope_commands(f"rmctl: {error.message}; to stop the command: rmctl delete {bundle}"))

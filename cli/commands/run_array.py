@@ -7,15 +7,21 @@ import sys
 from collections.abc import Sequence
 from itertools import islice
 
-from rmctl.cli.client.one_offs import await_end, list_tasks
+from rmctl.cli.client.fetching import fetch_all
+from rmctl.cli.client.kinds import JOB
+from rmctl.cli.client.one_offs import await_end, job_of, list_tasks
+from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.tasks import describe_result
+from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError, Stalled, UsageError
 from rmctl.cli.manifests.one_off import Array
 from rmctl.cli.output.progress import LiveProgress, open_progress
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.views.wire import Document, integer, ready, status
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.task_rows import describe_counts, describe_parameters
 
 ARRAY = re.compile(r"(?:([0-9]{1,12})-([0-9]{1,12}))?(?:%([0-9]{1,12}))?", re.ASCII)
@@ -84,9 +90,23 @@ def follow_array(session: Session, bundle: Target) -> int:
         raise Stalled(f"{bundle} {ready(job).message}", hint=f"rmctl why {bundle}")
     for task in islice(list_tasks(session, bundle, "failed"), MAX_LISTED_FAILURES):
         label = f"task {task['index']} {describe_parameters(task.get('parameters') or {})}"
-        print_info(f"{label.rstrip()}: {task['result']}")
-    hint = f"rmctl logs {bundle.name} --failed; to retry them: rmctl restart {bundle} --failed"
+        print_info(f"{label.rstrip()}: {describe_result(task)}")
+    retry = f"to retry them with the same command and files: rmctl restart {bundle} --failed"
+    hint = f"rmctl logs {bundle.name} --failed; {retry}"
     raise CliError(f"{counts['failed']} of {counts['total']} tasks failed", hint=session.scope_commands(hint))
+
+
+def stop_if_it_has_results(session: Session, bundle: Target) -> bool:
+    """Stop an array in which a task has ended, so that it can be continued. Returns False if no task has ended."""
+    session.client.close()  # the server may have closed the idle connection
+    jobs = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}).items  # it may not exist yet
+    counts = (status(jobs[0]).get("tasks") if jobs else None) or {}
+    ended = integer(counts.get("completed")) + integer(counts.get("failed"))
+    if ended:
+        patch(session, job_of(bundle), {"active": False, "restartedAt": rfc3339(session.now())})
+        print_info(f"{bundle} is stopped after {ended} of {counts['total']} tasks, and keeps their results")
+        print_info(session.scope_commands(f"Next: rmctl start {bundle.name} to continue, or rmctl delete {bundle}"))
+    return ended > 0
 
 
 def _totals(counts: Document) -> str:

@@ -9,7 +9,7 @@ import typer
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.tasks import task_pages
+from rmctl.cli.client.tasks import describe_result, task_pages
 from rmctl.cli.commands.logs import find_job
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import emit
@@ -77,6 +77,6 @@ def _cells(task: Document) -> tuple[str, ...]:
         str(task["attempt"]),
         task.get("node", "-"),
         format_duration(task["ranSeconds"]) if "ranSeconds" in task else "-",
-        task["result"] or "-",
+        describe_result(task) or "-",
         describe_parameters(task["parameters"]),
     )

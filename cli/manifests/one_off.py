@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from rmctl.cli.errors import UsageError
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
 
@@ -20,6 +21,7 @@ GANG_PORTS = range(29500, 30000)
 REFERENCE_START = re.compile(r"(?<!\$)\$\{(?=(?:([^${}]*)\})?)")
 """Matches a `${` that is not escaped, and captures the name that follows it."""
 ADDRESS = re.compile(r"node\.address|job\.[-a-z0-9/]+\.(?:address|port|all)")
+TASK_PREFIXES = ("param.", "task.")
 
 
 class Array(NamedTuple):
@@ -119,11 +121,16 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
 def _verbatim(text: str, references: Collection[str]) -> str:
     """Escape each `${` so that the text reaches the command unchanged.
 
-    The `$${` escape, addresses and `references` keep their meaning, since none of them is useful in a shell.
+    The `$${` escape, addresses and `references` keep their meaning, since none of them is useful in a shell. Only
+    an array has `references`. Raises UsageError if it names a parameter or task field that it does not have.
     """
 
     def escape(match: re.Match[str]) -> str:
         name = match[1] or ""
+        if references and name.startswith(TASK_PREFIXES) and name not in references:
+            defined = ", ".join(f"${{{reference}}}" for reference in sorted(references))
+            hint = f"to pass the text unchanged, write $${{{name}}}"
+            raise UsageError(f"${{{name}}} is not defined; this array has {defined}", hint=hint)
         return "${" if name in references or ADDRESS.fullmatch(name) else "$${"
 
     return REFERENCE_START.sub(escape, text)

@@ -236,6 +236,10 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
         if ready and not same(undone_fields(generation.document), current_fields):
             return generation
     hint = f"rmctl history {live.ref}, then rmctl undo {live.ref} --to GENERATION"
+    previous = next((other for other in earlier if not same(undone_fields(other.document), current_fields)), None)
+    if previous is not None and previous.undone_at is None:
+        command = f"rmctl undo {live.ref} --to {previous.number}"
+        hint = f"to revert to the previous spec anyway: {command}; to list the others: rmctl history {live.ref}"
     raise conflict(
         live.ref,
         "has no generation to revert to: each earlier one is identical, never became ready, or was undone",

@@ -82,7 +82,7 @@ def test_batch_options_become_fields_and_retain_the_output_for_a_week(api: FakeA
 
 
 def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmctl) -> None:
-    typed = "${task.index} ${param.lr} ${param.other} ${HOME}"
+    typed = "${task.index} ${param.lr} $${param.other} ${HOME}"
     (job,) = bundle_of(api, rmctl, "--pool=a", "--param=lr=1e-3,007", "--param=s=x", "--array=%4", "echo", typed)[
         "jobs"
     ]
@@ -106,6 +106,9 @@ def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmct
         ("--nodes 2 --array 1-2", "--nodes cannot be combined with --array or --param"),
         ("--nodes 2 --node a", "--node cannot be combined with --nodes 2, which uses a separate node for each rank"),
         ("--after a:done", 'after "a:done": "done" is not one of completed, ended, ready'),
+        ("--array 1-2 --env A=${param.x}", "${param.x} is not defined; this array has ${task.index}"),
+        ("--param lr=1 --env A=${task.id}", "${task.id} is not defined; this array has ${param.lr}, ${task.index}"),
+        *((f"--time {text}", f'--time "{text}": must be from 1s to 365d') for text in ("500ms", "366d", "400d")),
         ("--send missing", 'cannot send "missing": not a directory'),
     ],
 )
@@ -211,3 +214,76 @@ def test_a_delayed_start_is_reported_once_and_a_failed_one_every_time(
     monkeypatch.setattr("rmctl.cli.commands.run.watch", lambda *_: changes)
     result = run_to_end(api, rmctl, 0, output(""))
     assert result.err.splitlines() == [f"job/dump/primary/run  {text}" for text in ("pulling", "a", "b")]
+
+
+def test_a_mistyped_parameter_in_an_argument_is_rejected(rmctl: Rmctl) -> None:
+    assert rmctl("run", "--pool=a", "--param=lr=1,2", "--", "fit", "--lr=${param.lrr}") == CliResult(
+        2,
+        "",
+        "rmctl: error: ${param.lrr} is not defined; this array has ${param.lr}, ${task.index}\n"
+        "hint: to pass the text unchanged, write $${param.lrr}\n",
+    )
+
+
+def an_array(api: FakeApi, phase: str, **counts: int) -> None:
+    api.lists("pools", a_pool())
+    job = a_job("fit/primary/run", ("False", "Other", "text"), phase=phase, tasks={"total": 2, **counts})
+    api.lists("jobs", job)
+    api.on("GET namespaces/default/bundles/fit", Response({"spec": {"jobs": [{"jobName": "run"}]}}))
+    for route in ("POST namespaces/default/bundles", "DELETE bundles/fit", "PATCH jobs/fit.primary.run"):
+        api.on(route, Response({}))
+
+
+@pytest.mark.parametrize(("counts", "is_kept"), [({"completed": 1}, True), ({"failed": 1}, True), ({}, False)])
+def test_an_interrupted_array_is_deleted_only_if_it_has_no_results(
+    api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch, counts: dict[str, int], is_kept: bool
+) -> None:
+    def interrupt(*_args: object) -> None:
+        raise KeyboardInterrupt
+
+    an_array(api, "running", running=1, **counts)
+    monkeypatch.setattr("rmctl.cli.commands.run_array.await_end", interrupt)
+    result = rmctl("run", "--name=fit", "--array=1-2", "--", "fit")
+    stops = [request.body["spec"] for request in api.sent("PATCH", "jobs/fit.primary.run")]
+    assert [(stop["active"], "restartedAt" in stop) for stop in stops] == [(False, True)] * is_kept
+    assert (result.code, bool(api.sent("DELETE", "bundles/fit"))) == (130, not is_kept)
+    assert ("rmctl start fit" in result.err) == is_kept
+
+
+def test_the_retry_hint_says_that_sent_files_are_not_sent_again(api: FakeApi, rmctl: Rmctl) -> None:
+    an_array(api, "dropped", failed=2)
+    api.on("GET jobs/fit.primary.run/tasks", Response({"items": [], "metadata": {}}))
+    result = rmctl("run", "--name=fit", "--array=1-2", "--", "fit")
+    assert result.err.endswith("to retry them with the same command and files: rmctl restart bundle/fit --failed\n")
+
+
+def test_a_name_that_is_taken_gets_a_hint(api: FakeApi, rmctl: Rmctl) -> None:
+    status = {"kind": "Status", "code": 409, "reason": "AlreadyExists", "message": "bundle/fit already exists"}
+    api.on("POST namespaces/default/bundles", Response(status, code=409))
+    result = rmctl("run", "--pool=a", "--name=fit", "--", "fit")
+    assert result.err.endswith("hint: choose another name, or delete it and its output: rmctl delete bundle/fit\n")
+
+
+def test_a_task_that_could_not_start_is_listed_with_the_cause(api: FakeApi, rmctl: Rmctl) -> None:
+    an_array(api, "dropped", failed=2)
+    task = {"index": 1, "state": "failed", "attempt": 1, "parameters": {}, "result": "exit 127", "cause": "exited"}
+    page = {"items": [{**task, "reason": "fit: No such file or directory"}], "metadata": {}}
+    api.on("GET jobs/fit.primary.run/tasks", Response(page))
+    assert "task 1: exit 127: fit: No such file or directory\n" in rmctl("run", "--name=fit", "--array=1-2", "fit").err
+
+
+@pytest.mark.parametrize(("counts", "patches"), [({"completed": 2}, 0), ({"failed": 1}, 1)])
+def test_a_bundle_is_retried_only_if_it_has_failures(
+    api: FakeApi, rmctl: Rmctl, counts: dict[str, int], patches: int
+) -> None:
+    an_array(api, "running", **counts)
+    api.on("PATCH bundles/fit", Response({}))
+    result = rmctl("restart", "bundle/fit", "--failed", "--no-wait")
+    assert (len(api.sent("PATCH", "bundles/fit")), "has no failures" in result.err) == (patches, not patches)
+
+
+def test_top_shows_requested_devices(api: FakeApi, rmctl: Rmctl) -> None:
+    job = a_job("fit/primary/run", ("True", "Running", "is running"), node="n1")
+    devices = [{"class": "gpu", "count": 2, "units": None}, {"class": "fpga", "units": 250}]
+    api.lists("jobs", {**job, "spec": {**job["spec"], "requirements": {"requiredCapacity": 1, "devices": devices}}})
+    assert "1 vCPU, 2 gpu, 0.25 fpga" in rmctl("top", "jobs").out

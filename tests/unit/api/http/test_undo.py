@@ -162,6 +162,14 @@ def apply_generations(store: Store, ref: Ref, count: int) -> None:
         set_ready(store, ref)
 
 
+def test_the_hint_names_the_previous_generation_if_it_never_became_ready(fleet: Store) -> None:
+    for seconds in ("1", "2", "3"):
+        apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", seconds])))
+    with pytest.raises(Problem) as refusal:
+        run_undo(fleet, SITE)
+    assert refusal.value.hint.startswith(f"to revert to the previous spec anyway: rmctl undo {SITE} --to 2;")
+
+
 def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Store) -> None:
     apply_generations(fleet, SITE, 2)
     apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", "3"])))
