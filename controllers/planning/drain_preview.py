@@ -159,6 +159,10 @@ def _preview(
 def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle) -> str:
     """Return a warning if a job that blocks the drain would be evicted or left behind, or an empty string."""
     if obstacle.reason == "RunningToCompletion" and terms.forced:
+        if seen.job is not None and seen.job.spec.tasks is not None:
+            when = f" after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
+            then = " if they have retries left" if seen.is_dropped_by_eviction else ""
+            return f"is an array: its tasks on the node will be evicted{when}, and retried{then}"
         when = (
             f" if it is still running after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
         )

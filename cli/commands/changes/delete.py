@@ -22,6 +22,17 @@ from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info
 
 
+class SeveralMissing(ApiStatusError):
+    """Several of the named resources do not exist. Each gets its own error line."""
+
+    def __init__(self, errors: Sequence[ApiStatusError]) -> None:
+        super().__init__(NOT_FOUND, errors[0].reason, errors[0].message, hint=errors[0].hint)
+        self._errors = errors
+
+    def lines(self) -> Sequence[str]:
+        return [line for error in self._errors for line in error.lines()]
+
+
 def delete(
     context: typer.Context,
     what: Annotated[
@@ -96,7 +107,7 @@ def delete(
     if in_use:
         raise in_use[0][1]
     if missing and not ignore_not_found:
-        raise missing[0]
+        raise missing[0] if len(missing) == 1 else SeveralMissing(missing)
     return 0
 
 

@@ -143,7 +143,9 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     assert assignment.gang.plan is not None
     payload = summary(assignment.gang.plan, provisioner.policy.ranking).to_dict()
     if not assignment.gang.members:
-        problem = f"its gang of {len(members)} does not fit: {assignment.gang.reason}"
+        is_spread = any(other.owner in requests[0].separate for other in requests[1:])
+        needs = f"needs {len(members)} separate nodes, and " if is_spread else ""
+        problem = f"its gang of {len(members)} {needs}does not fit: {assignment.gang.reason}"
         return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
     claims = [
         claim_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))

@@ -496,6 +496,13 @@ def test_delete_continues_past_a_missing_resource_and_exits_with_3(api: FakeApi,
     assert rmctl("delete", "pool", "a", "--ignore-not-found").code == 0
 
 
+def test_delete_names_every_missing_resource(api: FakeApi, rmctl: Rmctl) -> None:
+    for name in "abc":
+        api.on(f"DELETE pools/{name}", status(404, "NotFound", f'pool "{name}" not found'))
+    errors = "".join(f'rmctl: error: (NotFound) pool "{name}" not found\n' for name in "abc")
+    assert rmctl("delete", "pool", "a", "b", "c") == CliResult(3, "", errors)
+
+
 def test_delete_sends_single_requests_to_a_server_without_batch_deletion(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST batch/delete", status(405, "MethodNotAllowed", "method not allowed for this path"))
     for name in "ab":

@@ -64,6 +64,11 @@ def running(fleet: ElasticFleet, **fields: Any) -> list[str]:
     return [node or "" for _, _, node in states(fleet)]
 
 
+def test_a_gang_with_more_members_than_nodes_says_that_each_needs_its_own(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/g", a_gang(count=4, separateFrom=["train"]))
+    assert "its gang of 4 needs 4 separate nodes, and does not fit: 3 of 4 members fit" in fleet.condition(LEADER)[1]
+
+
 def test_a_gang_that_does_not_fit_holds_nothing_and_is_one_backlog_entry(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/first", a_gang())
     fleet.apply("bundle/g", a_gang())

@@ -159,6 +159,13 @@ def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) 
     )
 
 
+@pytest.mark.parametrize(("policy", "then"), [("avoidSpare", ""), ("drop", " if they have retries left")])
+def test_a_forced_drain_does_not_say_that_an_array_starts_over(site: Site, policy: str, then: str) -> None:
+    site.run(a_job_entry(tasks=9, requirements={"onRuntimeFailure": policy}), "a")
+    (job,) = site.drain("a", timeoutMs=5000, **FORCE)["jobs"]
+    assert job["warning"] == f"is an array: its tasks on the node will be evicted after 5s, and retried{then}"
+
+
 def test_a_dry_run_warns_about_reservations_that_remain(site: Site) -> None:
     site.run(a_job_entry(), "a", free="b")
 
