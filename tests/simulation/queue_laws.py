@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
@@ -33,6 +34,8 @@ class QueueLaws(Laws):
         self._known: set[str] = set()
         self._restarting: set[str] = set()
         """The jobs that have released an allocation in the current commit."""
+        self._rejected_by: dict[str, str | None] = {}
+        """The node that last rejected each job's start."""
 
     def notified(self, note: object) -> None:
         if isinstance(note, Released):
@@ -52,6 +55,8 @@ class QueueLaws(Laws):
 
     def committed(self, notes: Sequence[object]) -> None:
         self._restarting.clear()
+        jobs = () if self._policy is None else self.world.watcher.jobs.values()
+        self._rejected_by |= {j.uid: j.status.excluded_node for j in jobs if j.status.excluded_cause == "refused"}
 
     def _members(self, uid: str) -> list[Job]:
         """Return the job or, for a member of a gang, all members by rank."""
@@ -106,6 +111,9 @@ class QueueLaws(Laws):
         status = rival.status
         if rival.project not in PROJECTS or status.excluded_node or status.refusals:
             return False
+        retry_at = (status.planned_at or 0.0) + RESTART_BACKOFF_SECONDS[0] + CLOCK_SLACK_SECONDS
+        if self._rejected_by.get(rival.uid) == node and self.world.scheduler.now <= retry_at:
+            return False  # its last placement avoided this node, and the next one is not due yet
         for other in self.world.watcher.jobs.values():
             nomination = _nomination(other)
             if nomination is None or other.uid == rival.uid or _precedence(other) > _precedence(rival):
