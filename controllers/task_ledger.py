@@ -15,7 +15,7 @@ from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_report import TaskResult
 from rmctl.resources.records.task_rows import Attempt, Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.resource import Resource
-from rmctl.store import tasks
+from rmctl.store import nodes, tasks
 from rmctl.store.db.transaction import Tx
 
 EVICTION_CAUSES: frozenset[ExitCause] = frozenset({"evicted", "nodeShutdown", "engineRestarted"})
@@ -37,6 +37,8 @@ class StoreTasks:
             tasks.put_slot(tx, slot)
         for slot in self.removed:
             tasks.drop_slot(tx, slot)
+        if self.removed:
+            nodes.trim_instances(tx, self.counts.uid)
         tasks.put_counts(tx, self.counts)
 
 

@@ -7,12 +7,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from rmctl.placement.index.pool_index import PoolIndex
-from rmctl.placement.node import Claim, NodeView, with_new_claim
+from rmctl.placement.node import Claim, NodeView, with_new_claim, without_claim
 from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.usage import PoolUsage
 
 _NO_CLAIMS: Mapping[str, Claim] = {}
-_NO_NODES: Mapping[str, str] = {}
+_NO_NODES: Mapping[str, int] = {}
 
 
 class FleetView:
@@ -32,7 +32,8 @@ class FleetView:
         self._pools: dict[str, dict[str, NodeView]] = {}
         self._claims: dict[str, Claim] = {}
         self._claims_by_node: dict[str, Mapping[str, Claim]] = {}
-        self._owners: dict[str, Mapping[str, str]] = {}
+        self._owners: dict[str, Mapping[str, int]] = {}
+        """Each owner's number of claims per node."""
         self._claims_by_holder: dict[str, Mapping[str, Claim]] = {}
         """Reservation claims, keyed by the holder that may use them."""
         self._indexes: dict[str, PoolIndex] = {}
@@ -78,8 +79,7 @@ class FleetView:
         """Add a claim, replacing any claim with the same allocation, even on another node."""
         self.drop_claim(claim.allocation)
         self._claims[claim.allocation] = claim
-        owned = self._owners.get(claim.owner, _NO_NODES)
-        self._owners[claim.owner] = {**owned, claim.allocation: claim.node}
+        self._count_owned(claim, 1)
         if claim.holder is not None:
             self._claims_by_holder[claim.holder] = {
                 **self._claims_by_holder.get(claim.holder, _NO_CLAIMS),
@@ -90,7 +90,7 @@ class FleetView:
             self._set_claims(claim.node, {**self._claims_by_node.get(claim.node, _NO_CLAIMS), claim.allocation: claim})
         else:
             new = with_new_claim(node, claim)
-            self._claims_by_node[claim.node] = new.claims
+            self._set_claims(claim.node, new.claims)
             self._store_node(new)
 
     def drop_claim(self, allocation: str) -> None:
@@ -98,17 +98,18 @@ class FleetView:
         claim = self._claims.pop(allocation, None)
         if claim is None:
             return
-        owned = {**self._owners[claim.owner]}
-        del owned[allocation]
-        if owned:
-            self._owners[claim.owner] = owned
-        else:
-            del self._owners[claim.owner]
+        self._count_owned(claim, -1)
         if claim.holder is not None:
             held = self._claims_by_holder[claim.holder]
             self._claims_by_holder[claim.holder] = {key: other for key, other in held.items() if key != allocation}
-        remaining = {key: other for key, other in self._claims_by_node[claim.node].items() if key != allocation}
-        self._set_claims(claim.node, remaining)
+        node = self._nodes.get(claim.node)
+        if node is None:
+            remaining = {key: other for key, other in self._claims_by_node[claim.node].items() if key != allocation}
+            self._set_claims(claim.node, remaining)
+        else:
+            new = without_claim(node, claim)
+            self._set_claims(claim.node, new.claims)
+            self._store_node(new)
 
     @contextmanager
     def without(self, allocations: Iterable[str]) -> Iterator[FleetView]:
@@ -159,7 +160,7 @@ class FleetView:
 
     def nodes_of(self, owner: str) -> tuple[str, ...]:
         """Return the sorted names of the nodes on which this owner has a claim."""
-        return tuple(sorted(set(self._owners.get(owner, _NO_NODES).values())))
+        return tuple(sorted(self._owners.get(owner, _NO_NODES)))
 
     def held_for(self, holders: Iterable[str]) -> tuple[Claim, ...]:
         """Return the reservation claims that any of these holders may use, sorted by allocation."""
@@ -210,16 +211,20 @@ class FleetView:
 
     __hash__ = None  # type: ignore[assignment]
 
+    def _count_owned(self, claim: Claim, change: int) -> None:
+        owned = {**self._owners.pop(claim.owner, _NO_NODES)}  # shared with copies of the view
+        if count := owned.pop(claim.node, 0) + change:
+            owned[claim.node] = count
+        if owned:
+            self._owners[claim.owner] = owned
+
     def _set_claims(self, name: str, claims: Mapping[str, Claim]) -> None:
         if claims:
             self._claims_by_node[name] = claims
         else:
             self._claims_by_node.pop(name, None)
-        node = self._nodes.get(name)
-        if node is None:
+        if name not in self._nodes:  # otherwise, storing the node bumps the revision
             self.revision += 1
-        else:
-            self._store_node(node.with_claims(claims))
 
     def _store_node(self, node: NodeView) -> None:
         self._nodes[node.name] = node

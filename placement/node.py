@@ -254,6 +254,22 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
     )
 
 
+def without_claim(node: NodeView, claim: Claim) -> NodeView:
+    """Return a copy without one of its claims, updating the totals incrementally where possible."""
+    claims = {**node.claims}
+    del claims[claim.allocation]
+    if node.timed or node.services or claim.devices or claim.service or claim.ports or claim.exclusive:
+        return node.with_claims(claims)
+    has_others = any(other.owner == claim.owner and not other.service for other in claims.values())
+    return node.like(
+        claims=claims,
+        used=node.used.minus(claim.amounts),
+        owners=node.owners if has_others else node.owners - {claim.owner},
+        ending=node.ending and any(other.estimated for other in claims.values()),
+        seen=None,
+    )
+
+
 def _extend_if_overrun(claim: Claim, now: float | None) -> Claim:
     return claim._replace(end=effective_end(claim.end, now)) if claim.inside or claim.estimated else claim
 

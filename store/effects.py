@@ -5,6 +5,7 @@ Each effect is recorded before it is applied, claimed by one worker, and finaliz
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -482,7 +483,8 @@ def record_of(row: Any) -> EffectRecord:
         target=row.target,
         generation=row.generation,
         fingerprint=row.fingerprint,
-        request=resource_rows.parse_plain(None, row.request),
+        # A batch of tasks is never repeated, so memoizing routine requests would only retain memory per task.
+        request=json.loads(row.request) if row.kind in ROUTINE_KINDS else resource_rows.parse_plain(None, row.request),
         state=row.state,
         attempts=row.attempts,
         created_at=row.created_at,

@@ -6,7 +6,6 @@ Only the agent API writes this data. Reconciles never do.
 from __future__ import annotations
 
 import json
-from bisect import bisect_left
 from collections.abc import Mapping
 from functools import lru_cache
 from operator import attrgetter
@@ -170,18 +169,16 @@ def drop_facts(tx: Tx, node: str) -> None:
 def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -> tuple[Instance, ...]:
     """Return instances, optionally filtered by job UID or node, ordered by job UID, attempt and ID."""
     if uid is not None:
-        matches = INSTANCES.list(tx, uid)
+        matches = tuple(sorted(INSTANCES.list(tx, uid), key=attrgetter("attempt")))
     else:
         rows = tx.execute(_instances) if node is None else tx.execute(_instances_on, {"n": node})
         matches = tuple(map(_read_instance, rows))
     return matches if node is None else tuple(i for i in matches if i.node == node)
 
 
-def find_instance(tx: Tx, uid: str, attempt: int, instance: str) -> Instance | None:
+def find_instance(tx: Tx, uid: str, instance: str) -> Instance | None:
     """Look up an instance by bisection, because an array may have thousands."""
-    rows = INSTANCES.list(tx, uid)
-    position = bisect_left(rows, (attempt, instance), key=attrgetter("attempt", "id"))
-    return rows[position] if position < len(rows) and rows[position].id == instance else None
+    return INSTANCES.search(INSTANCES.list(tx, uid), instance)
 
 
 def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:
@@ -193,12 +190,13 @@ def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[In
     return tuple(map(_read_instance, rows))
 
 
-def put_instance(tx: Tx, instance: Instance) -> None:
+def put_instance(tx: Tx, instance: Instance, *, trim: bool = True) -> None:
+    """Store an instance. If `trim` is False, the caller must ensure that `trim_instances` follows an exit."""
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
     del values["cpu_seconds"], values["peak_memory_bytes"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
-    if not instance.alive:
-        _trim(tx, instance.uid)
+    if trim and not instance.alive:
+        trim_instances(tx, instance.uid)
 
 
 def drop_instances(tx: Tx, uid: str) -> None:
@@ -232,7 +230,8 @@ def list_log_tails(tx: Tx, uid: str) -> tuple[LogTail, ...]:
     )
 
 
-def _trim(tx: Tx, uid: str) -> None:
+def trim_instances(tx: Tx, uid: str) -> None:
+    """Delete all but the newest of a job's exited instances. This visits every instance of the job."""
     ended = [i for i in list_instances(tx, uid=uid) if not i.alive]
     for instance in sorted(ended, key=lambda i: i.at)[:-KEEP_ENDED]:
         INSTANCES.remove(tx, _drop_instance, {"b_uid": uid, "b_id": instance.id}, instance)
@@ -263,4 +262,4 @@ def _read_instance(row: Row[Any]) -> Instance:
 
 
 FACTS = CachedTable(node_facts.c.node, _read_facts, order_by=["node"])
-INSTANCES = CachedTable(instances.c.uid, _read_instance, order_by=["attempt", "id"])
+INSTANCES = CachedTable(instances.c.uid, _read_instance, order_by=["id"])

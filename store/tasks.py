@@ -6,9 +6,7 @@ Every query is bounded by a limit or by the number of slots, never by the number
 from __future__ import annotations
 
 import json
-from bisect import bisect_left
 from collections.abc import Iterable, Mapping
-from operator import attrgetter
 from typing import Any
 
 from sqlalchemy import Table, bindparam, case, delete, func, literal_column, or_, select, update
@@ -72,9 +70,7 @@ def count_slots(tx: Tx, uid: str) -> int:
 
 
 def find_slot(tx: Tx, uid: str, number: int) -> Slot | None:
-    slots = SLOTS.list(tx, uid)
-    position = bisect_left(slots, number, key=attrgetter("number"))
-    return slots[position] if position < len(slots) and slots[position].number == number else None
+    return SLOTS.search(SLOTS.list(tx, uid), number)
 
 
 def put_slot(tx: Tx, slot: Slot) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from sqlalchemy import Integer, Row, bindparam, case, delete, func, insert, or_, select, update
@@ -159,7 +159,7 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
     Raises InsufficientCapacity with a message that names what the node lacks.
     """
     cached = ALLOCATIONS.peek(tx, allocation.uid)
-    existing = find(tx, allocation.id) if cached is None else _with_id(cached, allocation.id)
+    existing = find(tx, allocation.id) if cached is None else ALLOCATIONS.search(cached, allocation.id)
     if existing is not None:
         if existing != allocation:
             raise InsufficientCapacity(
@@ -218,7 +218,7 @@ def release(tx: Tx, allocation_id: str, likely_owner: str = "") -> Allocation | 
 
     Passing the owner's UID saves a query.
     """
-    allocation = _with_id(ALLOCATIONS.peek(tx, likely_owner) or (), allocation_id) or find(tx, allocation_id)
+    allocation = ALLOCATIONS.search(ALLOCATIONS.peek(tx, likely_owner) or (), allocation_id) or find(tx, allocation_id)
     if allocation is None:
         return None
     device_bookings.free(tx, allocation)
@@ -254,10 +254,6 @@ def _return_amount(tx: Tx, node: str, resource: str, amount: int) -> None:
     )
 
 
-def _with_id(candidates: Iterable[Allocation], allocation_id: str) -> Allocation | None:
-    return next((allocation for allocation in candidates if allocation.id == allocation_id), None)
-
-
 def check_vacant(tx: Tx, node: str) -> None:
     """Raise InsufficientCapacity if the node has any allocation, in which case it must not be terminated.
 
@@ -282,6 +278,8 @@ def list_allocations(
     else:
         rows = tx.execute(_listed) if node is None else tx.execute(_listed_on, {"n": node})
         candidates = tuple(map(allocation_of, rows))
+    if pool is None and node is None:
+        return candidates
     return tuple(a for a in candidates if pool in (None, a.pool) and node in (None, a.node))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from bisect import bisect_left
+from bisect import bisect_left, insort_left
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any, Generic, TypeVar
@@ -65,15 +65,20 @@ class CachedTable(Generic[T]):
         rows: tuple[T, ...] | None = tx.cache.find_list(self._name, key)
         return rows
 
+    def search(self, rows: Sequence[T], order: object) -> T | None:
+        """Find a row by bisection. `order` is its value in the `order_by` column."""
+        position = bisect_left(rows, order, key=self._order)
+        return rows[position] if position < len(rows) and self._order(rows[position]) == order else None
+
     def put(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
         """Run a statement that is guaranteed to store `row`, replacing any row with the same primary key."""
         key = statement.scope(values)[self._key]
         rows = self.peek(tx, key)
         tx.defer(statement, values, about)
         if rows is not None and len(rows) < self.max_rows:
-            others = self._without(rows, row)
-            position = bisect_left(others, self._order(row), key=self._order)
-            tx.cache.put_list(self._name, key, (*others[:position], row, *others[position:]))
+            others = [*self._without(rows, row)]
+            insort_left(others, row, key=self._order)
+            tx.cache.put_list(self._name, key, tuple(others))
 
     def remove(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
         """Run a statement that is guaranteed to delete `row`, and no other."""
