@@ -65,7 +65,7 @@ class CachedTable(Generic[T]):
         rows: tuple[T, ...] | None = tx.cache.find_list(self._name, key)
         return rows
 
-    def search(self, rows: Sequence[T], order: object) -> T | None:
+    def search(self, rows: Sequence[T], order: Any) -> T | None:
         """Find a row by bisection. `order` is its value in the `order_by` column."""
         position = bisect_left(rows, order, key=self._order)
         return rows[position] if position < len(rows) and self._order(rows[position]) == order else None
