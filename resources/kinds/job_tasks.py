@@ -113,6 +113,8 @@ class TaskProgress(Frozen):
     """The number of slots. Each holds the capacity for one task."""
     needs_slots: bool = False
     """Whether the array is waiting for capacity for more slots."""
+    has_unresponsive_node: bool = False
+    """Whether a slot is on a node that is not responding. The `Ready` message names the node."""
     updated_at: Instant | None = None
     """When the totals last changed."""
     retried_at: Instant | None = None

@@ -30,17 +30,16 @@ class ArrayPresenter(JobPresenter):
         return counted(progress.slots, "slot") if progress and progress.slots else ""
 
     def detail(self) -> str:
-        is_plain = self.ready.reason in ACTIVE_REASONS and ";" not in self.ready.message
+        is_plain = self.ready.reason in ACTIVE_REASONS and not self._has_unresponsive_node
         verdict = self.resource.status.verdict
         is_plain = is_plain or (verdict is not None and verdict.reason == "TasksFailed")
         state = "" if is_plain and self._totals else super().detail()
         return joined(self._totals, state, separator="; ")
 
     def predicate(self) -> str:
-        if self.ready.reason != "Running":
+        if self.ready.reason != "Running" or self._has_unresponsive_node:
             return ""
-        activity, _, note = self.ready.message.partition("; ")
-        return joined(f"{activity}: {self._totals}", note, separator="; ") + "."
+        return f"{self.ready.message}: {self._totals}."
 
     def facts(self) -> Iterable[Fact]:
         spec, progress = self.resource.spec, self.resource.status.tasks
@@ -73,6 +72,11 @@ class ArrayPresenter(JobPresenter):
         if plan is not None and plan.command and self.ready.reason == "NoFit":
             return Findings(sections, (plan.command,))
         return Findings(sections, permits.next_steps(tx, job) or self._next_steps(tx, failed))
+
+    @property
+    def _has_unresponsive_node(self) -> bool:
+        progress = self.resource.status.tasks
+        return progress is not None and progress.has_unresponsive_node
 
     @property
     def _totals(self) -> str:

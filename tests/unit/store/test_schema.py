@@ -470,10 +470,10 @@ def test_migration_files_are_named_after_their_revisions() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("library", ["alembic", "jinja2", "ruamel"])
-def test_a_server_starts_without_importing_libraries_that_it_may_not_need(tmp_path: Path, library: str) -> None:
-    code = f"{OPEN}import rmctl.cli.server.composition\nprint({library!r} in sys.modules)"
-    assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["False", "False"]
+def test_a_server_starts_without_importing_libraries_that_it_may_not_need(tmp_path: Path) -> None:
+    imported = "sorted({'alembic', 'jinja2', 'ruamel'} & sys.modules.keys())"
+    code = f"{OPEN}import rmctl.cli.server.composition\nprint({imported})"
+    assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["[]", "[]"]
 
 
 def test_a_new_database_has_the_same_schema_as_a_migrated_one() -> None:

@@ -42,6 +42,7 @@ def report(array: ArrayState) -> None:
         pending=array.pending,
         slots=len(array.slots),
         needs_slots=array.needs_slots and builder.status.verdict is None,
+        has_unresponsive_node=bool(_silence(array)),
     )
     array.builder = builder.with_status(
         tasks=progress if progress == stored.tasks else updated(progress, updated_at=builder.now),
