@@ -12,6 +12,7 @@ from sqlalchemy import (
     Column,
     Connection,
     Engine,
+    Index,
     MetaData,
     PrimaryKeyConstraint,
     String,
@@ -21,6 +22,7 @@ from sqlalchemy import (
     select,
 )
 from sqlalchemy.exc import DatabaseError
+from sqlalchemy.schema import CreateTable
 
 from rmctl.store.db.tables import meta, metadata
 from rmctl.store.environment import Environment
@@ -106,11 +108,19 @@ class Schema:
 
     def create(self, connection: Connection) -> None:
         """Create the current tables in the open transaction. That takes a tenth of the time of all migrations."""
-        metadata.create_all(connection, checkfirst=False)
+        for table in metadata.sorted_tables:
+            connection.execute(CreateTable(table))
+            for index in sorted(table.indexes, key=_creation_order):
+                index.create(connection)
         ALEMBIC_VERSION.create(connection)
         connection.execute(insert(ALEMBIC_VERSION).values(version_num=self.head))
         if self._migrated is not None:
             self._migrated()
+
+
+def _creation_order(index: Index) -> tuple[bool, str]:
+    """Put partial indexes last, because SQLite prefers the newest of several equally good indexes."""
+    return index.dialect_options["sqlite"]["where"] is not None, str(index.name)
 
 
 def find_revision(connection: Connection) -> str | None:

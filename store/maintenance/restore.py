@@ -15,6 +15,7 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.registry import KINDS
 from rmctl.store import pauses
+from rmctl.store.capacity import slot_numbers
 from rmctl.store.db.engine import DATABASE, check_local_file_system
 from rmctl.store.db.lock import lock_directory
 from rmctl.store.errors import DatabaseExists, Refused
@@ -23,7 +24,6 @@ from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.resource_rows import checksum
 
 SUFFIXES = ("", "-wal", "-shm")
-SLOT_GAP = 1_000_000
 REVISION_GAP = 1_000_000
 """The minimum revision jump on restore. It exceeds what the lost database could have used, so every watch relists.
 
@@ -95,19 +95,7 @@ def _prepare(staged: Path, file: Path, *, by: str, now: float) -> None:
         connection.execute("INSERT INTO sqlite_sequence (name, seq) VALUES ('changes', ?)", (revision,))
         connection.execute("UPDATE node_facts SET connected = 0")
         _advance_generations(connection, now)
-        _skip_slot_numbers(connection)
-
-
-def _skip_slot_numbers(connection: sqlite3.Connection) -> None:
-    """Skip the slot numbers that arrays may have used since the backup, because agents never start a slot twice."""
-    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'task_counts'").fetchone() is None:
-        return  # the backup predates arrays
-    connection.execute(
-        "INSERT OR IGNORE INTO task_counts (uid, issued, running, completed, failed, last_slot) "
-        "SELECT uid, 0, 0, 0, 0, 0 FROM resources "
-        "WHERE kind = 'job' AND CASE WHEN json_valid(spec) THEN json_extract(spec, '$.tasks') END IS NOT NULL"
-    )
-    connection.execute("UPDATE task_counts SET last_slot = last_slot + ?", (SLOT_GAP,))
+        slot_numbers.skip_after_restore(connection)
 
 
 def _advance_generations(connection: sqlite3.Connection, now: float) -> None:

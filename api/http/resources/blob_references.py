@@ -13,7 +13,7 @@ from rmctl.resources.validation import FieldError
 UPLOAD_HINT = "use `from` instead, so that `rmctl apply` uploads it"
 
 
-def missing_blobs(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
+def missing_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups) -> list[FieldError]:
     parts: dict[str, GivenWork] = {"spec": spec} if isinstance(spec, GivenWork) else {}
     if isinstance(spec, BundleSpec):
         parts = {f"spec.jobs[{index}]": entry for index, entry in enumerate(spec.jobs)}

@@ -17,6 +17,7 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.instants import rfc3339
 from rmctl.store import queue, tasks
 from rmctl.store.capacity import capacity_audit
+from rmctl.store.capacity.slot_numbers import SLOT_GAP
 from rmctl.store.maintenance import restore
 from rmctl.store.store import Store
 from tests.support.array_fleet import ARRAY, BUNDLE, ArrayFleet, array_fleet
@@ -155,4 +156,4 @@ def test_a_restore_skips_the_slot_numbers_that_may_have_been_used(
         source.execute("VACUUM INTO ?", (str(backup),))
     restore.restore(backup, tmp_path / "restored", by="me", now=fleet.clock.time)
     with closing(Store.open(tmp_path / "restored", Threads(), WATCHES)) as store, store.read() as tx:
-        assert tasks.get_counts(tx, fleet.get(ARRAY).uid).last_slot == used + restore.SLOT_GAP
+        assert tasks.get_counts(tx, fleet.get(ARRAY).uid).last_slot == used + SLOT_GAP

@@ -486,3 +486,15 @@ def test_a_new_database_has_the_same_schema_as_a_migrated_one() -> None:
         return {name: set(re.split(r" ?, | \( ?| \)", " ".join(sql.replace('"', "").split()))) for name, sql in rows}
 
     assert definitions(Schema().create) == definitions(Schema().migrate)
+
+
+def test_a_new_database_has_its_indexes_in_the_same_order_as_a_migrated_one() -> None:
+    """The order decides which index the query planner picks."""
+
+    def indexes(build) -> list[object]:
+        with open_engine(None).begin() as connection:
+            build(connection)
+            query = "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' ORDER BY tbl_name, rowid"
+            return connection.exec_driver_sql(query).all()
+
+    assert indexes(Schema().create) == indexes(Schema().migrate)
