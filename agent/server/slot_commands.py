@@ -1,4 +1,4 @@
-"""Executes the commands that address many slots at once, as one step per slot."""
+"""Executes the commands that cover several slots, as one step per slot."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def _states(status: JobStatus) -> list[tuple[str, ...]]:
 def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     view = array.view.job
     nodes = sorted({slot.node for slot in array.slots.values()})
-    if not nodes:  # a slot that was given up as lost is stopped once its node is back
+    if not nodes:  # a slot that was declared lost is stopped once its node is back
         nodes = sorted({row.node for row in array.view.instances if row.alive and view.node(row.node).connected})
     if not nodes and not array.ledger.counts.issued:
         return stopping.delete(builder)

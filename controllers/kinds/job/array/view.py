@@ -52,7 +52,7 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
     allocations = {allocation.id: allocation for allocation in view.allocations}
     idle = [slot for slot in slots if not slot.attempts]
     refillable = [allocations.get(slot.instance) for slot in idle if slot.state == "open"]
-    room = min((job.spec.count or MAX_SLOTS) - len(slots), MAX_SLOTS_PER_RECONCILE)
+    max_new_slots = min((job.spec.count or MAX_SLOTS) - len(slots), MAX_SLOTS_PER_RECONCILE)
     wanted_rows = min(counts.requeued, MAX_SLOTS_PER_RECONCILE + len(idle) * MAX_BATCH_TASKS, MAX_ROWS_PER_RECONCILE)
     retries = counts.failed and is_new(job.spec.retried_at, (job.status.tasks or NO_PROGRESS).retried_at)
     return ArrayView(
@@ -65,7 +65,7 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
         requeued=reader.tasks(job.uid, "pending", wanted_rows) if wanted_rows else (),
         failed=reader.tasks(job.uid, "failed", MAX_ROWS_PER_RECONCILE) if retries else (),
         yielding=reader.yielding_slots(job, list(filter(None, refillable))) if refillable else frozenset(),
-        allowance=reader.slot_allowance(job, room) if room > 0 else Allowance(0),
+        allowance=reader.slot_allowance(job, max_new_slots) if max_new_slots > 0 else Allowance(0),
     )
 
 
