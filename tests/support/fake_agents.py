@@ -127,27 +127,32 @@ class FakeAgents:
         seq = 0
         reading = asyncio.ensure_future(stream.read())
         wait = random.uniform(0, self._heartbeat)
-        while True:
-            if not self._busy.is_set():
-                flooding = asyncio.ensure_future(self._busy.wait())
-                done, _ = await asyncio.wait({flooding, reading}, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
-                flooding.cancel()
-                if reading in done:
-                    if reading.result() is aio.EOF:
+        try:
+            while True:
+                if not self._busy.is_set():
+                    flooding = asyncio.ensure_future(self._busy.wait())
+                    done, _ = await asyncio.wait({flooding, reading}, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
+                    flooding.cancel()
+                    if reading in done:
+                        if reading.result() is aio.EOF:
+                            return
+                        reading = asyncio.ensure_future(stream.read())
+                        continue
+                seq += 1
+                await stream.write(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
+                while True:
+                    down = await reading
+                    if down is aio.EOF:
                         return
                     reading = asyncio.ensure_future(stream.read())
-                    continue
-            seq += 1
-            await stream.write(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
-            while True:
-                down = await reading
-                if down is aio.EOF:
-                    return
-                reading = asyncio.ensure_future(stream.read())
-                if down.WhichOneof("message") == "ack" and down.ack.heartbeat == seq:
-                    break
-            self.acknowledged += 1
-            wait = until_heartbeat(self._heartbeat, time.time())
+                    if down.WhichOneof("message") == "ack" and down.ack.heartbeat == seq:
+                        break
+                self.acknowledged += 1
+                wait = until_heartbeat(self._heartbeat, time.time())
+        finally:
+            # If a write fails, so does the pending read, and asyncio reports an exception that nobody retrieves.
+            reading.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
 
     async def _count(self, change: int) -> None:
         async with self._changed:
