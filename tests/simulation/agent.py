@@ -132,6 +132,7 @@ class SimAgent:
             for process in self.machine.processes.values():
                 if process.alive and process.command.spec.gang_size:  # the rest of its gang may have started
                     self.world.watcher.ended(process)
+                self.world.watcher.record_wiped(process)
             self._journal.clear()
             self._stopped.clear()
             self._reports.clear()

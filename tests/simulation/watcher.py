@@ -328,6 +328,12 @@ class Watcher:
         if not process.stop_requested:
             self.causes[process.facts.uid] += 1
 
+    def record_wiped(self, process: Process) -> None:
+        """A clean shutdown counts as a loss if its record is wiped before the server learns of it."""
+        job = self.jobs.get(process.facts.uid)
+        if process.facts.cause == "nodeShutdown" and job is not None and job.status.instance_id == process.facts.id:
+            self.causes[job.uid] += 1
+
     # Periodic checks
 
     def run(self) -> None:
