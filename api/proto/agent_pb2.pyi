@@ -1340,6 +1340,7 @@ class Start(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _builtins.int
+    PRIVATE_NETWORK_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
@@ -1400,6 +1401,10 @@ class Start(_message.Message):
         that lack this field reject.
         """
 
+    @_builtins.property
+    def private_network(self) -> Global___PrivateNetwork:
+        """Set for a container that joins its replica's private network. Requires the capability `container-options`."""
+
     def __init__(
         self,
         *,
@@ -1434,16 +1439,71 @@ class Start(_message.Message):
         files: _abc.Iterable[Global___File] | None = ...,
         member: _builtins.int = ...,
         time_limit_seconds: _builtins.float = ...,
+        private_network: Global___PrivateNetwork | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "readiness", b"readiness"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu_index) -> _WhichOneofReturnType__gpu_index | None: ...
 
 Global___Start: _TypeAlias = Start  # noqa: Y015
+
+@_typing.final
+class PrivateNetwork(_message.Message):
+    """The network that the containers of one replica share. The agent chooses the subnet and the addresses."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLICA_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    replica: _builtins.str
+    """BUNDLE.ROLE, which identifies the network within the job's project."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkMember]:
+        """Every job on the network, including the one that is being started."""
+
+    def __init__(
+        self,
+        *,
+        replica: _builtins.str = ...,
+        members: _abc.Iterable[Global___NetworkMember] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrivateNetwork: _TypeAlias = PrivateNetwork  # noqa: Y015
+
+@_typing.final
+class NetworkMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    """BUNDLE.ROLE.JOB"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The host names that resolve to the job. A name that several members have resolves to those that are running."""
+
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NetworkMember: _TypeAlias = NetworkMember  # noqa: Y015
 
 @_typing.final
 class File(_message.Message):
