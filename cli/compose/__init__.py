@@ -1,0 +1,1 @@
+"""Loads compose files, and converts them to bundles."""

@@ -1,0 +1,52 @@
+"""A loaded compose project."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from rmctl.cli.compose.findings import Finding, Location
+from rmctl.cli.compose.nodes import Mapping
+
+
+@dataclass(frozen=True)
+class SkippedService:
+    """A service that has no active profile."""
+
+    name: str
+    profiles: tuple[str, ...]
+    location: Location
+
+
+@dataclass(frozen=True)
+class Project:
+    """The merged files in the long syntax that `docker compose config --format json` prints.
+
+    Known keys have been checked and have one type. Unknown keys, including `x-*`, are retained as written.
+    `document` differs from compose's output in these ways:
+
+    - `$` is not escaped.
+    - Durations are seconds (`float`), and sizes are bytes (`int`).
+    - Host paths are relative to `directory` and start with `.` or `..`, unless they are absolute or start with `~`.
+    - `extra_hosts` maps each host name to a list of addresses.
+    - A secret or config with `environment` also has that variable's value, as `content`.
+    - Zero, false and empty values are retained.
+
+    As in compose, `extends` and `env_file` are resolved and removed, and so are unused networks, volumes, secrets and
+    configs. A variable in `environment` that has no value anywhere is null.
+    """
+
+    name: str
+    directory: Path
+    document: Mapping
+    env_files: tuple[Path, ...] = ()
+    """The absolute paths of `.env`, and of every `--env-file` and `env_file`."""
+    skipped: tuple[SkippedService, ...] = ()
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """`project` is None if any finding is an error."""
+
+    project: Project | None
+    findings: tuple[Finding, ...]
