@@ -38,6 +38,7 @@ exit_command_delay = 1
 lock_type = "file"
 tmp_dir = "{directory}/state"
 [network]
+network_backend = "cni"
 network_config_dir = "{directory}/networks"
 """
 STORAGE = """\

@@ -22,7 +22,9 @@ class Program(NamedTuple):
 
 
 PROGRAMS = {
+    "aardvark-dns": Program("aardvark-dns", "lib/podman/aardvark-dns"),
     "busybox": Program("busybox-static"),
+    "catatonit": Program("catatonit"),
     "cc": Program("gcc libc6-dev"),
     "chromium": Program("chromium"),
     "cni": Program("containernetworking-plugins", "lib/cni/portmap", "portmap"),
@@ -30,7 +32,9 @@ PROGRAMS = {
     "docker-registry": Program("docker-registry"),
     "git": Program("git"),
     "haproxy": Program("haproxy", "sbin/haproxy"),
+    "iptables": Program("iptables", "sbin/iptables"),
     "kubectl": Program("kubernetes-client"),
+    "netavark": Program("netavark", "lib/podman/netavark"),
     "nginx": Program("nginx", "sbin/nginx"),
     "pgbouncer": Program("pgbouncer", "sbin/pgbouncer"),
     "podman": Program("podman runc"),
