@@ -7,9 +7,15 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 
+from rmctl.agent.container_options import ContainerOptions, options_from_document, options_from_wire
 from rmctl.agent.errors import InvalidSpec
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.translate import TOO_OLD_FOR_BATCH, TOO_OLD_FOR_FILES, TOO_OLD_FOR_HANDOVER
+from rmctl.api.proto.translate import (
+    TOO_OLD_FOR_BATCH,
+    TOO_OLD_FOR_CONTAINER_OPTIONS,
+    TOO_OLD_FOR_FILES,
+    TOO_OLD_FOR_HANDOVER,
+)
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.records.blobs import BLOB_DIGEST
@@ -48,6 +54,7 @@ class Container:
     image_digest: str = ""
     """The required image digest, used as long as the registry still has it."""
     entrypoint: tuple[str, ...] = ()
+    options: ContainerOptions = field(default_factory=ContainerOptions)
 
 
 @dataclass(frozen=True)
@@ -124,10 +131,16 @@ class StartRequest:
             "files_version": "",
         }
         return {
-            name: asdict(value) if isinstance(value, Probe | Container) else value
+            name: _changed_fields(value) if isinstance(value, Probe | Container) else value
             for name, value in vars(self).items()
             if name not in unused or value != unused[name]
         }
+
+
+def _changed_fields(value: Probe | Container) -> Document:
+    """Return the fields that are not at their defaults. Every release requires a probe's `exec`."""
+    defaults = asdict(type(value)())
+    return {name: item for name, item in asdict(value).items() if item != defaults[name] or name == "exec"}
 
 
 def directory_name(project: str, job: str) -> str:
@@ -145,7 +158,8 @@ def from_document(document: Document) -> StartRequest:
     probes = {name: _stored_probe(document[name]) for name in ("readiness", "liveness")}
     lists = {name: tuple(document.get(name, ())) for name in ("command", "ports", "devices")}
     stored = document.get("container", {})
-    container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ()))}))
+    options = options_from_document(stored.get("options", {}))
+    container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ())), "options": options}))
     return StartRequest(**(document | probes | lists | {"container": container}))
 
 
@@ -185,6 +199,7 @@ def from_wire(start: wire.Start) -> StartRequest:
             dict(start.container.inner_ports),
             start.container.image_digest,
             tuple(start.container.entrypoint),
+            options_from_wire(start.container.options),
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,
@@ -207,7 +222,12 @@ def _environment(start: wire.Start) -> dict[str, str]:
 
     Passing these as variables keeps the stored request free of fields that version 0.1 agents do not recognize.
     """
-    understood = {TOO_OLD_FOR_HANDOVER: start.takes_over, TOO_OLD_FOR_FILES: bool(start.files), TOO_OLD_FOR_BATCH: True}
+    understood = {
+        TOO_OLD_FOR_HANDOVER: start.takes_over,
+        TOO_OLD_FOR_FILES: bool(start.files),
+        TOO_OLD_FOR_BATCH: True,
+        TOO_OLD_FOR_CONTAINER_OPTIONS: True,
+    }
     env = {name: text for name, text in start.env.items() if not understood.get(name)}
     extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
     return env | {name: value for name, value in extra.items() if value}

@@ -9,7 +9,17 @@ from __future__ import annotations
 from rmctl.controllers.boot_script import boot_script
 from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.controllers.supply import NO_CATALOG, NO_SUPPLY
-from rmctl.placement import BATCH, CONTAINER, Amounts, Atom, Shape, capability_labels, driver_label, node_devices
+from rmctl.placement import (
+    BATCH,
+    CONTAINER,
+    CONTAINER_OPTIONS,
+    Amounts,
+    Atom,
+    Shape,
+    capability_labels,
+    driver_label,
+    node_devices,
+)
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
@@ -52,7 +62,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     """Return the scheduler's view of an empty instance."""
     machine = machine or NO_SETTINGS
     capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
-    drivers = (PROCESS, BATCH, CONTAINER) if machine.containers else (PROCESS, BATCH)
+    drivers = (PROCESS, BATCH, CONTAINER_OPTIONS, *([CONTAINER] if machine.containers else []))
     reported = dict.fromkeys((*capability_labels(shape.capabilities), *map(driver_label, drivers)), "1")
     gpus = [
         Atom(gpu.id, GPU, tuple(gpu.attributes.items()), position=position)

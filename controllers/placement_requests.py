@@ -13,6 +13,7 @@ from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import (
     BATCH,
     CONTAINER,
+    CONTAINER_OPTIONS,
     WHOLE,
     Amounts,
     Ask,
@@ -168,7 +169,8 @@ def _reservation_capabilities(spec: ReservationSpec) -> tuple[str, ...]:
 
 def _drivers(*group: JobSpec) -> dict[str, str]:
     labels = {driver_label(CONTAINER if spec.image else PROCESS): ANY_VALUE for spec in group}
-    return labels | {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
+    labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
+    return labels | {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
 
 
 def estimated_end(spec: JobSpec, now: float) -> float | None:

@@ -10,13 +10,23 @@ from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView, Spare, in_order
 from rmctl.placement.planner import plan
 from rmctl.placement.policy import LEXICOGRAPHIC, WEIGHTED, PoolPolicy, Ranking, Shape, TierPolicy, ranking_from
-from rmctl.placement.request import BATCH, CONTAINER, Forbid, Request, capability_labels, driver_label, spoken
+from rmctl.placement.request import (
+    BATCH,
+    CONTAINER,
+    CONTAINER_OPTIONS,
+    Forbid,
+    Request,
+    capability_labels,
+    driver_label,
+    spoken,
+)
 from rmctl.placement.result import Answer, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
 from rmctl.placement.search.search import place
 
 __all__ = [
     "BATCH",
     "CONTAINER",
+    "CONTAINER_OPTIONS",
     "LEXICOGRAPHIC",
     "NOTHING",
     "WEIGHTED",

@@ -156,6 +156,8 @@ CONTAINER = "container"
 """The driver that runs container images."""
 BATCH = "batch"
 """The driver that marks agents with support for time limits, gangs, arrays and blobs."""
+CONTAINER_OPTIONS = "container-options"
+"""The driver that marks agents with support for container options, private networks and probe timeouts."""
 
 
 def driver_label(driver: str) -> str:
@@ -169,6 +171,8 @@ def label_text(key: str, value: str) -> str:
         return "a container engine"
     if key == driver_label(BATCH):
         return "support for batch jobs (upgrade its agent)"
+    if key == driver_label(CONTAINER_OPTIONS):
+        return "support for container options (upgrade its agent)"
     noun, name = "label", key
     for prefix, word in ((CAPABILITY_PREFIX, "capability"), (DRIVER_PREFIX, "driver")):
         if key.startswith(prefix):

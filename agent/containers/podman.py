@@ -15,7 +15,19 @@ FIELD_NAMES = {
     "StopTimeout": "stop_timeout",
     "User": "user",
     "WorkingDir": "work_dir",
+    "Hostname": "hostname",
 }
+HOST_FIELD_NAMES = {
+    "ExtraHosts": "hostadd",
+    "Dns": "dns_server",
+    "ShmSize": "shm_size",
+    "Sysctls": "sysctl",
+    "CapAdd": "cap_add",
+    "CapDrop": "cap_drop",
+    "ReadonlyRootfs": "read_only_filesystem",
+    "Init": "init",
+}
+UINT64 = 2**64
 
 
 def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -28,6 +40,7 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
             for docker_name, podman_name in FIELD_NAMES.items()
             if docker_name in settings
         },
+        **{podman_name: host[field] for field, podman_name in HOST_FIELD_NAMES.items() if field in host},
         "name": name,
         "create_working_dir": True,
         "env": dict(variable.split("=", 1) for variable in settings["Env"]),
@@ -49,6 +62,19 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
     }
     if host["Memory"]:
         spec["resource_limits"] = {"memory": {"limit": host["Memory"], "swap": host["MemorySwap"]}}
+    spec["mounts"] += [
+        {"type": "tmpfs", "source": "tmpfs", "destination": path, "options": options.split(",")}
+        for path, options in host.get("Tmpfs", {}).items()
+    ]
+    if "Ulimits" in host:
+        spec["r_limits"] = [
+            {"type": limit["Name"], "soft": limit["Soft"] % UINT64, "hard": limit["Hard"] % UINT64}
+            for limit in host["Ulimits"]
+        ]
+    if "no-new-privileges" in host.get("SecurityOpt", ()):
+        spec["no_new_privileges"] = True
+    if "StopSignal" in settings:
+        spec["stop_signal"] = int(settings["StopSignal"])
     if "CpusetCpus" in host:
         spec.setdefault("resource_limits", {})["cpu"] = {"cpus": host["CpusetCpus"]}
     if "NetworkMode" in host:

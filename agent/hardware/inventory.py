@@ -53,6 +53,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
         drivers=[
             wire.Driver(id="process", version=VERSION, kinds=["command"]),
             wire.Driver(id="batch", version=VERSION),
+            wire.Driver(id="container-options", version=VERSION),
         ],
     )
 

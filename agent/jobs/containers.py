@@ -8,13 +8,15 @@ import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from rmctl.agent.containers.runner import LOG_BYTES
+from rmctl.agent.container_options import ContainerOptions
+from rmctl.agent.containers.runner import LOG_BYTES, MIB
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
 from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.container_options import HOST_GATEWAY, SIGNALS, mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, split_mode
 
 CODE = """\
@@ -86,7 +88,7 @@ def settings_of(
     bindings: dict[str, list[Document]] = {}
     for port in request.ports:
         bindings.setdefault(_container_port(request, port), []).append(_binding(port, address))
-    memory_bytes = request.memory_mib * 1024 * 1024
+    memory_bytes = request.memory_mib * MIB
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
         "StopTimeout": math.ceil(request.stop_grace_seconds),  # for when the engine itself stops the container
@@ -97,6 +99,7 @@ def settings_of(
             "Memory": memory_bytes,
             "MemorySwap": memory_bytes,  # memory plus swap; the default is twice the memory
             "LogConfig": LOG,
+            **_host_options(container.options, address),
         },
     }
     if gpus := gpus_of(request.devices):
@@ -107,6 +110,10 @@ def settings_of(
         settings["HostConfig"]["NetworkMode"] = container.network
     if container.user:
         settings["User"] = container.user
+    if container.options.hostname:
+        settings["Hostname"] = container.options.hostname
+    if container.options.stop_signal:
+        settings["StopSignal"] = str(SIGNALS[container.options.stop_signal])
     if container.entrypoint:
         settings["Entrypoint"] = list(container.entrypoint)
     if request.command:
@@ -115,6 +122,45 @@ def settings_of(
         absolute = request.working_dir.startswith("/")
         settings["WorkingDir"] = request.working_dir if absolute else f"{JOB_DIRECTORY}/{request.working_dir}"
     return settings
+
+
+def _host_options(options: ContainerOptions, address: str) -> Document:
+    """Return the `HostConfig` fields for the options that are set."""
+    fields: Document = {
+        "ExtraHosts": [f"{name}:{_host_address(target, address)}" for name, target in options.extra_hosts.items()],
+        "Dns": list(options.dns),
+        "ShmSize": options.shm_mib * MIB,
+        "Tmpfs": {mount_point(path): _tmpfs_options(text) for path, text in options.tmpfs.items()},
+        "Ulimits": [
+            {"Name": name, "Soft": limit["soft"], "Hard": limit["hard"]} for name, limit in options.ulimits.items()
+        ],
+        "Sysctls": dict(options.sysctls),
+        "CapAdd": list(options.cap_add),
+        "CapDrop": list(options.cap_drop),
+        "SecurityOpt": ["no-new-privileges"] if options.no_new_privileges else [],
+        "ReadonlyRootfs": options.read_only,
+        "Init": options.init,
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+def _host_address(target: str, address: str) -> str:
+    """Resolve `host-gateway` to the node's address, where its jobs listen.
+
+    A container cannot use a loopback address or a host name for this, so the engine then chooses its own gateway.
+    """
+    if target != HOST_GATEWAY:
+        return target
+    try:
+        return target if ipaddress.ip_address(address).is_loopback else address
+    except ValueError:
+        return target
+
+
+def _tmpfs_options(text: str) -> str:
+    """Add `noexec` unless the options decide it, because that is Docker's default but not Podman's."""
+    options = text.split(",") if text else []
+    return ",".join(options if {"exec", "noexec"} & set(options) else [*options, "noexec"])
 
 
 def _relabelled(bind: str) -> str:

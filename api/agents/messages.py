@@ -13,6 +13,7 @@ from rmctl.api.proto.slots import batch_to_wire, outputs_from_wire, progress_fro
 from rmctl.api.proto.translate import (
     MAX_HANDOVER_BYTES,
     TOO_OLD_FOR_BATCH,
+    TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
     instance_from_wire,
@@ -315,6 +316,7 @@ def _start(command: StartJob) -> wire.Start:
             **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
             **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
+            **({TOO_OLD_FOR_CONTAINER_OPTIONS: ""} if spec.needs_container_options else {}),
         },
         secret_env=dict(command.secrets),
         parameters=command.parameters,
@@ -393,6 +395,25 @@ def _container(command: StartJob) -> wire.Container:
         login=command.login,
         always_pull=container.pull == "always" and not (command.image_digest or command.pulled),
         image_digest=command.image_digest,
+        options=_container_options(container) if container.has_options else None,
+    )
+
+
+def _container_options(container: Container) -> wire.ContainerOptions:
+    return wire.ContainerOptions(
+        hostname=container.hostname,
+        extra_hosts=container.extra_hosts,
+        dns=container.dns,
+        shm_mib=container.shm_mib,
+        tmpfs=container.tmpfs,
+        ulimits={name: wire.Ulimit(soft=limit.soft, hard=limit.hard) for name, limit in container.ulimits.items()},
+        sysctls=container.sysctls,
+        cap_add=container.cap_add,
+        cap_drop=container.cap_drop,
+        no_new_privileges=container.no_new_privileges,
+        read_only=container.read_only,
+        init=container.init,
+        stop_signal=container.stop_signal,
     )
 
 

@@ -39,6 +39,8 @@ TOO_OLD_FOR_BATCH = "RM_AGENT_TOO_OLD_FOR_BATCH"
 
 A job can be assigned to a cloud instance before its agent has connected and reported its drivers.
 """
+TOO_OLD_FOR_CONTAINER_OPTIONS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS"
+"""Like `TOO_OLD_FOR_BATCH`, but for the `container-options` driver."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}

@@ -39,7 +39,7 @@ MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-BUILTIN_DRIVERS = (f"{DRIVER_PREFIX}process", f"{DRIVER_PREFIX}batch")
+BUILTIN_DRIVERS = tuple(DRIVER_PREFIX + name for name in ("process", "batch", "container-options"))
 """Every newly installed agent has these drivers, so suggestions do not mention them."""
 
 

@@ -161,6 +161,13 @@ class JobSpec(Work, Spec):
         return has_blobs or self.tasks is not None or self.time_limit_seconds is not None or self.gang_size is not None
 
     @property
+    def needs_container_options(self) -> bool:
+        """Whether the job uses a feature that only agents with the `container-options` driver implement."""
+        return any(
+            (self.container is not None and self.container.has_options,),
+        )
+
+    @property
     def max_run_seconds(self) -> float | None:
         """The longest that an attempt's process can live: its time limit plus the stop grace period."""
         return None if self.time_limit_seconds is None else self.time_limit_seconds + self.stop_grace_seconds

@@ -13,6 +13,17 @@ from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.kinds.job_container import (
+    Aliases,
+    ExtraHosts,
+    HostName,
+    LinuxCapabilities,
+    NameServers,
+    StopSignal,
+    Sysctls,
+    Tmpfs,
+    Ulimits,
+)
 from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_files import Files, ReloadSignal
 from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
@@ -20,6 +31,7 @@ from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
+from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
@@ -191,6 +203,10 @@ REFUSED_FIELDS = {
 }
 
 
+BASIC_CONTAINER_FIELDS = frozenset({"entrypoint", "login", "pull", "network", "user", "volumes"})
+"""The fields of `container` that every agent with a container engine implements."""
+
+
 class SecretKey(Frozen):
     """A reference to a key in a secret in the same project."""
 
@@ -248,6 +264,58 @@ class Container(Frozen):
     volumes: Annotated[dict[Text, Text], AfterValidator(_volumes)] = Field(default_factory=dict)
     """Mounts, keyed by the absolute path in the container. A value is either a volume name, which ties the job to the
     node that holds the volume, or a host directory that the agent shares with `--share`."""
+    aliases: Aliases = ()
+    """Additional host names of the job on its bundle's private network."""
+    hostname: HostName | None = None
+    """The container's own host name. Defaults to a name that the engine chooses."""
+    extra_hosts: ExtraHosts
+    """Entries for the container's `/etc/hosts`. Each name maps to an IP address, or to `host-gateway` for the node."""
+    dns: NameServers = ()
+    """The IP addresses of the name servers to use instead of the node's."""
+    shm_mib: Annotated[Int | None, Field(alias="shmMiB", ge=1, le=MAX_MEMORY_MIB)] = None
+    """The size of `/dev/shm`. The engine's default is 64 MiB."""
+    tmpfs: Tmpfs
+    """In-memory file systems. Each absolute path maps to mount options such as `size=64m,mode=1777`, or to an empty
+    string."""
+    ulimits: Ulimits
+    """Limits for `core`, `memlock`, `nofile`, `nproc` and `stack`. A number sets both the soft and the hard limit."""
+    sysctls: Sysctls
+    """Kernel settings for the container's own network, such as `net.core.somaxconn: "1024"`. Only `net.*` is
+    allowed."""
+    cap_add: LinuxCapabilities = ()
+    """Linux capabilities to add, or `ALL`. One that containers do not have by default requires a node whose agent
+    grants it with `--allow`."""
+    cap_drop: LinuxCapabilities = ()
+    """Linux capabilities to remove, or `ALL` to keep only those in `capAdd`."""
+    no_new_privileges: Bool = False
+    """Prevent processes from gaining privileges through setuid programs or file capabilities."""
+    read_only: Bool = False
+    """Mount the image's file system read-only. Volumes, `tmpfs` and the job directory stay writable."""
+    init: Bool = False
+    """Run an init process as PID 1, which forwards signals and reaps zombie processes."""
+    stop_signal: StopSignal | None = None
+    """The signal that stops the container, such as `INT` or `QUIT`. Defaults to the image's, which is usually
+    `TERM`."""
+
+    @model_validator(mode="after")
+    def _consistent_options(self) -> Container:
+        if self.sysctls and self.network == "host":
+            raise InvalidField("sysctls", "cannot be combined with network: host; they would change the node's network")
+        if self.aliases and self.network is not None:
+            raise InvalidField("aliases", f"cannot be combined with network: {self.network}, which has no host names")
+        if both := set(self.cap_add) & set(self.cap_drop):
+            raise InvalidField("capAdd", f'"{min(both)}" is also listed in capDrop')
+        mounted = set(map(mount_point, self.volumes))
+        for path in map(mount_point, self.tmpfs):
+            if path in mounted:
+                raise InvalidField("tmpfs", f'"{path}" is already the path of a volume or another tmpfs')
+            mounted.add(path)
+        return self
+
+    @property
+    def has_options(self) -> bool:
+        """Whether a field is set that requires the `container-options` driver."""
+        return any(value for name, value in vars(self).items() if name not in BASIC_CONTAINER_FIELDS)
 
     @property
     def has_named_volumes(self) -> bool:

@@ -129,7 +129,12 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
             assert planned == {
                 "zone": instance.request.zone,
                 "fast": True,
-                "drivers": ["rmctl/driver.batch", "rmctl/driver.container", "rmctl/driver.process"],
+                "drivers": [
+                    "rmctl/driver.batch",
+                    "rmctl/driver.container",
+                    "rmctl/driver.container-options",
+                    "rmctl/driver.process",
+                ],
                 "labels": {"team": "video"},
                 "vcpu": 2,
             }

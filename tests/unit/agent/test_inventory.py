@@ -147,6 +147,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
     assert [(driver.id, driver.version, list(driver.kinds)) for driver in reported.drivers] == [
         ("process", VERSION, ["command"]),
         ("batch", VERSION, []),
+        ("container-options", VERSION, []),
     ]
     reported.images.append("registry.example/encoder:3")
     reported.nics.add(name="eth9", addresses=["10.0.0.9"], speed_mbit=25_000)

@@ -182,7 +182,12 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
     shape = policy.tiers[1].shapes[0]
     assert (shape.capacity, dict(shape.labels)) == (
         Amounts(2500, 2, 0),
-        {"rmctl/cap.x": "1", "rmctl/driver.process": "1", "rmctl/driver.batch": "1"},
+        {
+            "rmctl/cap.x": "1",
+            "rmctl/driver.process": "1",
+            "rmctl/driver.batch": "1",
+            "rmctl/driver.container-options": "1",
+        },
     )
     assert policy.ranking.top_n == 1
 
