@@ -67,6 +67,7 @@ class JobFile:
     secret: bool = False
     blob: str = ""
     """The digest of an archive to unpack at `path`, instead of writing `text`."""
+    mask: bool = True
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,11 @@ class StartRequest:
     """A slot's variables that are resolved for each task. They are not in `env`."""
     files_version: str = ""
     """The subdirectory of the job directory in which a slot with files runs."""
+    unmasked_env: tuple[str, ...] = ()
+    """The secret variables whose values are not masked in the output."""
+    referenced_secrets: tuple[str, ...] = ()
+    """The variables that `command` and the probes reference as `${env.NAME}`. If there are any, those fields stay
+    unresolved until they are used, because the request is stored on disk."""
 
     @property
     def key(self) -> JobKey:
@@ -129,6 +135,8 @@ class StartRequest:
             "slot": False,
             "task_env": {},
             "files_version": "",
+            "unmasked_env": (),
+            "referenced_secrets": (),
         }
         return {
             name: _changed_fields(value) if isinstance(value, Probe | Container) else value
@@ -156,7 +164,8 @@ def job_of(directory: str) -> tuple[str, str]:
 
 def from_document(document: Document) -> StartRequest:
     probes = {name: _stored_probe(document[name]) for name in ("readiness", "liveness")}
-    lists = {name: tuple(document.get(name, ())) for name in ("command", "ports", "devices")}
+    list_fields = ("command", "ports", "devices", "unmasked_env", "referenced_secrets")
+    lists = {name: tuple(document.get(name, ())) for name in list_fields}
     stored = document.get("container", {})
     options = options_from_document(stored.get("options", {}))
     container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ())), "options": options}))
@@ -203,6 +212,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,
+        unmasked_env=tuple(start.unmasked_env),
     )
     _validate(request)
     for file in start.files:
@@ -214,7 +224,10 @@ def from_wire(start: wire.Start) -> StartRequest:
 
 
 def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:
-    return tuple(JobFile(file.path, file.text, fill=file.fill, secret=file.secret, blob=file.blob) for file in files)
+    return tuple(
+        JobFile(file.path, file.text, fill=file.fill, secret=file.secret, mask=not file.unmasked, blob=file.blob)
+        for file in files
+    )
 
 
 def _environment(start: wire.Start) -> dict[str, str]:

@@ -14,6 +14,7 @@ from rmctl.controllers.dependency_rules import check_dependencies
 from rmctl.controllers.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
+from rmctl.controllers.secret_rules import secret_reference_problems
 from rmctl.controllers.service_jobs import expand_service, in_service, template_name
 from rmctl.placement.devices.matching import MAX_ASKS
 from rmctl.resources.canonical_json import Document
@@ -144,7 +145,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
     try:
         jobs = expected_jobs(ref, spec, lookups)
         problems += _secrets(ref, jobs, lookups) + _fences(jobs, lookups) + _groups(jobs)
-        problems += _parameters(ref, jobs, lookups) + _schedules(ref, jobs, lookups) + _addresses(spec, jobs)
+        problems += _parameters(ref, jobs, lookups) + _conflicts(ref, jobs, lookups) + _addresses(spec, jobs)
     except Invalid as invalid:
         return [*problems, *invalid.errors], []
     return problems, warnings + _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs)
@@ -203,7 +204,7 @@ def _node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> list[Fie
         return [*problems, *invalid.errors]
     jobs = [replace(service_job, spec=service_job.spec.model_copy(update={"pool": pool})) for pool in pools]
     errors = _secrets(bundle_ref, jobs[:1], lookups) + _fences(jobs, lookups)
-    errors += _parameters(bundle_ref, jobs[:1], lookups) + _schedules(bundle_ref, jobs[:1], lookups)
+    errors += _parameters(bundle_ref, jobs[:1], lookups) + _conflicts(bundle_ref, jobs[:1], lookups)
     errors += [FieldError(field, NO_ADDRESSES) for field in dict.fromkeys(field for field, _ in _references(jobs[:1]))]
     return problems + [in_service(error) for error in errors]
 
@@ -304,16 +305,16 @@ def _missing_parameters(jobs: Iterable[ExpectedJob]) -> set[tuple[str, str, str]
     }
 
 
-def _schedules(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
-    """Report fields that conflict with the schedule or require one, unless the stored spec has the same conflicts."""
-    conflicts = _schedule_conflicts(jobs)
+def _conflicts(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
+    """Report fields that conflict with or require another field, unless the stored spec has the same conflicts."""
+    conflicts = _field_conflicts(jobs)
     stored = lookups.stored(ref) if conflicts else None
     if isinstance(stored, BundleSpec):
         with suppress(Invalid):
             conflicts = {
                 location: text
                 for location, text in conflicts.items()
-                if location not in _schedule_conflicts(expected_jobs(ref, stored, lookups))
+                if location not in _field_conflicts(expected_jobs(ref, stored, lookups))
             }
     paths = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
     return list(
@@ -321,10 +322,12 @@ def _schedules(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[
     )
 
 
-def _schedule_conflicts(jobs: Iterable[ExpectedJob]) -> dict[tuple[str, str], str]:
-    """Return the schedule-related errors, keyed by (job, field)."""
+def _field_conflicts(jobs: Iterable[ExpectedJob]) -> dict[tuple[str, str], str]:
+    """Return the errors that involve the schedule or `secretEnv`, keyed by (job, field)."""
     conflicts = {}
     for job in jobs:
+        for field, problem in secret_reference_problems(job.spec):
+            conflicts[job.key.job, field] = problem
         if job.spec.schedule is None:
             for field, text in job.texts_with_references():
                 if RUN_TIME in reference_names(text):

@@ -6,7 +6,7 @@ The server substitutes the job's own port, other jobs' addresses and the run tim
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -17,6 +17,7 @@ Search only up to the last `}`. Past that point, each `${` would scan the rest o
 """
 ESCAPE = "$${"
 PARAMETER = "param."
+SECRET_VARIABLE = "env."  # noqa: S105  a prefix
 NODE_ADDRESS = "node.address"
 RUN_TIME = "run.time"
 TASK_INDEX = "task.index"
@@ -29,6 +30,12 @@ EACH_PORT = "each.port"
 def reference_names(text: str) -> tuple[str, ...]:
     """Return the name in each reference: `param.rate` for `${param.rate}`."""
     return _find_names(text) if "${" in text else ()
+
+
+def referenced_variables(texts: Iterable[str]) -> tuple[str, ...]:
+    """Return the distinct variables that the strings reference: `TOKEN` for `${env.TOKEN}`."""
+    names = (name for text in texts for name in reference_names(text) if name.startswith(SECRET_VARIABLE))
+    return tuple(dict.fromkeys(name.removeprefix(SECRET_VARIABLE) for name in names))
 
 
 @lru_cache(maxsize=32)  # all of an entry's jobs share the same strings

@@ -16,7 +16,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -55,9 +55,18 @@ def main(args: list[str]) -> int:
     try:
         return runner.run()
     except EngineError as error:
-        runner.record_cause("exited", str(error))
-        print(f"rmctl: {error}", file=sys.stderr, flush=True)
+        message = redacted(str(error), request.get("secrets", ()))
+        runner.record_cause("exited", message)
+        print(f"rmctl: {message}", file=sys.stderr, flush=True)
         return EXIT_FAILED
+
+
+def redacted(message: str, secrets: Iterable[str]) -> str:
+    """Remove the secrets in a container's command from an engine error, which may quote the command."""
+    for secret in sorted(secrets, key=len, reverse=True):
+        for spelling in (secret, json.dumps(secret, ensure_ascii=False)[1:-1]):
+            message = message.replace(spelling, "***")
+    return message
 
 
 class Runner:

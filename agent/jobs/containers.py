@@ -57,6 +57,7 @@ def runner_input(
             "started": str(own.container),
             "reason": str(own.reason),
             "exited": str(own.path / SELF_CONTAINED),
+            "secrets": [env[name] for name in request.referenced_secrets],
             "volumes": {volume_name(request, name): labels for name in named_volumes(request)},
             "container": {
                 **settings_of(request, env, binds, address, cpu_list),

@@ -5,12 +5,21 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from urllib.parse import quote
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
 from rmctl.resources.records.gpu_variables import GPU_UUID, GPU_VARIABLES
 from rmctl.resources.records.task_report import Task
-from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, TASK_INDEX, reference_names, substitute
+from rmctl.resources.substitution import (
+    NODE_ADDRESS,
+    PARAMETER,
+    SECRET_VARIABLE,
+    TASK_INDEX,
+    reference_names,
+    referenced_variables,
+    substitute,
+)
 
 INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
 INHERITED_PREFIX = "LC_"
@@ -21,18 +30,44 @@ NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
 
 def resolve_references(request: StartRequest, address: str) -> StartRequest:
-    """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference."""
+    """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference.
+
+    If the command or a probe references a secret, they are left for `with_secrets` to resolve.
+    """
     values = reference_values(request, address)
     if request.slot:
         task_env = {name: text for name, text in request.env.items() if _depends_on_task(text)}
         env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items() if name not in task_env}
         return replace(request, env=env, task_env=task_env)
+    probes = [probe for probe in (request.readiness, request.liveness) if probe is not None]
+    secrets = referenced_variables(
+        [*request.command, *(text for probe in probes for text in (*probe.exec, probe.http))]
+    )
+    env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items()}
+    request = replace(request, env=env, referenced_secrets=secrets)
+    return request if secrets else _resolve_commands(request, values)
+
+
+def with_secrets(request: StartRequest, secrets: Mapping[str, str], address: str) -> StartRequest:
+    """Resolve a command and probes that reference secrets. The result must not be stored. Raises InvalidSpec."""
+    values = deferred_values(request, secrets, address)
+    return _resolve_commands(request, values) if values else request
+
+
+def deferred_values(request: StartRequest, secrets: Mapping[str, str], address: str) -> Mapping[str, str]:
+    """Return the values for a command and probes that are still unresolved, or nothing if they are resolved."""
+    if not request.referenced_secrets:
+        return {}
+    values = {f"{SECRET_VARIABLE}{name}": secrets[name] for name in request.referenced_secrets if name in secrets}
+    return {**reference_values(request, address), **values}
+
+
+def _resolve_commands(request: StartRequest, values: Mapping[str, str]) -> StartRequest:
     return replace(
         request,
         command=tuple(fill(text, values, f"command[{index}]") for index, text in enumerate(request.command)),
-        env={name: fill(text, values, f"env.{name}") for name, text in request.env.items()},
-        readiness=_resolve_probe(request.readiness, values, "readiness"),
-        liveness=_resolve_probe(request.liveness, values, "liveness"),
+        readiness=request.readiness and resolve_probe(request.readiness, values, "readiness"),
+        liveness=request.liveness and resolve_probe(request.liveness, values, "liveness"),
     )
 
 
@@ -64,11 +99,11 @@ def resolve_files(files: Iterable[JobFile], request: StartRequest, address: str)
     )
 
 
-def _resolve_probe(probe: Probe | None, values: Mapping[str, str], where: str) -> Probe | None:
-    if probe is None:
-        return None
+def resolve_probe(probe: Probe, values: Mapping[str, str], where: str) -> Probe:
+    """Resolve a probe's references. Secrets are percent-encoded in its URL. Raises InvalidSpec."""
     argv = tuple(fill(text, values, f"{where}.exec[{index}]") for index, text in enumerate(probe.exec))
-    in_url = {**values, "node.address": url_host(values["node.address"])}
+    in_url = {**values, NODE_ADDRESS: url_host(values[NODE_ADDRESS])}
+    in_url |= {name: quote(value, safe="") for name, value in values.items() if name.startswith(SECRET_VARIABLE)}
     return replace(probe, exec=argv, http=fill(probe.http, in_url, f"{where}.http"))
 
 

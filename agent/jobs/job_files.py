@@ -97,7 +97,7 @@ def remove_dropped(files: Sequence[JobFile], directories: FileLocations) -> None
 
 def secrets_to_mask(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Mapping[str, str]:
     """Return all secrets to mask in a job's log, keyed by variable name or file path."""
-    return {**secrets, **{file.path: file.text for file in files if file.secret}}
+    return {**secrets, **{file.path: file.text for file in files if file.secret and file.mask}}
 
 
 def _container_path(path: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import stat
 from collections import ChainMap
@@ -37,7 +38,7 @@ def recover(directory: InstanceDirectory, job_directory: Path, public: Mapping[s
     """
     request = _read_launch_request(directory)
     if request is not None:
-        return LaunchContext(request["env"], Mask(request["output"]["secrets"]))
+        return LaunchContext(_job_environment(request), Mask(request["output"]["secrets"]))
     names = masking.list_names(directory.path)
     variables = [name for name in names if not os.path.islink(job_directory / name)]  # noqa: PTH114 - never raises
     secrets = _read_variables(directory, variables) if variables else {}
@@ -54,6 +55,13 @@ def _read_launch_request(directory: InstanceDirectory) -> Document | None:
         return read_json(stdin) if stat.S_ISREG(stdin.stat().st_mode) else None  # opening a pipe would block
     except OSError:
         return None
+
+
+def _job_environment(request: Document) -> Mapping[str, str]:
+    """Return the environment in a launch request. A container's is part of its runner's input."""
+    if not request.get("input"):
+        return dict(request["env"])
+    return dict(entry.split("=", 1) for entry in json.loads(request["input"])["container"]["Env"])
 
 
 def _read_variables(directory: InstanceDirectory, names: list[str]) -> dict[str, str]:

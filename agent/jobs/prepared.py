@@ -29,9 +29,9 @@ class Prepared:
     files: Sequence[JobFile] = ()
     batch: TaskBatch | None = None
 
-    @property
-    def secrets_to_mask(self) -> Mapping[str, str]:
-        return secrets_to_mask(self.secrets, self.files)
+    def secrets_to_mask(self, request: StartRequest) -> Mapping[str, str]:
+        masked = {name: value for name, value in self.secrets.items() if name not in request.unmasked_env}
+        return secrets_to_mask(masked, self.files)
 
 
 class PreparedFiles:

@@ -10,7 +10,7 @@ import subprocess
 import uuid
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -18,8 +18,9 @@ from urllib.parse import urlsplit
 import anyio
 from anyio import to_thread
 
+from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.http_client import fetch
-from rmctl.agent.jobs.environment import url_host
+from rmctl.agent.jobs.environment import resolve_probe, url_host
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
 from rmctl.agent.start_request import Probe
@@ -56,7 +57,8 @@ class ProbeTarget:
     """The directory, environment and address of the probed job. `port` is its first declared TCP port, or 0.
 
     `wrapper` is a command prefix that runs a command inside the job's container. `missing` names the job's secret
-    variables that are absent from `env`. `cpus` are the CPUs that the job is pinned to.
+    variables that are absent from `env`. `cpus` are the CPUs that the job is pinned to. `references` holds the
+    values for probes that are stored unresolved because the job references a secret.
     """
 
     directory: Path
@@ -66,6 +68,7 @@ class ProbeTarget:
     wrapper: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
     cpus: tuple[int, ...] = ()
+    references: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     @property
     def missing_warning(self) -> str:
@@ -73,6 +76,12 @@ class ProbeTarget:
 
 
 async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
+    shown_url = probe.http
+    if target.references:
+        try:
+            probe = resolve_probe(probe, target.references, "probe")
+        except InvalidSpec:
+            return Inconclusive("the agent could not recover the secrets that the probe references: restart the job")
     if probe.exec:
         result = await _exec(probe.exec, target)
         return (
@@ -82,7 +91,7 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
         )
     if probe.tcp:
         return await _tcp(target.address, probe.tcp)
-    return await wait_in_thread(_http, probe.http, target)
+    return await wait_in_thread(_http, probe.http, shown_url, target)
 
 
 async def _tcp(address: str, port: int) -> ProbeResult:
@@ -96,19 +105,21 @@ async def _tcp(address: str, port: int) -> ProbeResult:
     return None
 
 
-def _http(url: str, target: ProbeTarget) -> ProbeResult:
+def _http(url: str, shown_url: str, target: ProbeTarget) -> ProbeResult:
+    """Request `url`. Messages quote `shown_url`, which contains no secrets."""
     if url.startswith("/"):
-        url = f"http://{url_host(target.address)}:{target.port}{url}"
+        origin = f"http://{url_host(target.address)}:{target.port}"
+        url, shown_url = origin + url, origin + shown_url
     try:
         parts = urlsplit(url)
         address = (parts.hostname or target.address, parts.port or 80)
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         status, _ = fetch(address, "GET", path, {}, timeout_seconds=PROBE_TIMEOUT_SECONDS, max_bytes=0)
     except TimeoutError:
-        return f"{url} timed out"
+        return f"{shown_url} timed out"
     except (OSError, HTTPException, ValueError) as error:
-        return _exhausted(error) or f"request to {url} failed"
-    return None if 200 <= status < 400 else f"{url} returned HTTP {status}"
+        return _exhausted(error) or f"request to {shown_url} failed"
+    return None if 200 <= status < 400 else f"{shown_url} returned HTTP {status}"
 
 
 async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:

@@ -248,7 +248,7 @@ class Supervisor:
     def _add_instance(self, request: StartRequest, prepared: Prepared) -> JobInstance:
         directory, context = (
             InstanceDirectory(self._instances / request.instance),
-            LaunchContext(prepared.env, Mask(prepared.secrets_to_mask.values())),
+            LaunchContext(prepared.env, Mask(prepared.secrets_to_mask(request).values())),
         )
         instance = self._new_instance(request, directory, initial_facts(request, self._node), context)
         self._table.add(instance)
@@ -435,6 +435,7 @@ class Supervisor:
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
         env = self._environment(request, secrets, self._list_gpus())
+        environment.with_secrets(request, secrets, self._address)  # rejects unknown references
         alive = [instance.request for instance in self.instances() if instance.facts.alive]
         admit(request, self._resources, alive, has_engine=bool(request.image and self._images.find_socket()))
         return env
@@ -458,16 +459,17 @@ class Supervisor:
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
             elif self._cgroup_root:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
+            command = environment.with_secrets(request, prepared.secrets, self._address).command
             result = await to_thread.run_sync(
                 lambda: launch(
                     self.shims,
                     directory,
-                    command=containers.RUNNER if runner_input else request.command,
+                    command=containers.RUNNER if runner_input else command,
                     env={"RM_INSTANCE": request.instance} if runner_input else env,
                     cwd=cwd,
                     grace=request.stop_grace_seconds,
                     fence=fence,
-                    output=logs.output_config(self.logs, request, prepared.secrets_to_mask),
+                    output=logs.output_config(self.logs, request, prepared.secrets_to_mask(request)),
                     group=group,
                     limits=limits,
                     cpus=() if runner_input else instance.pinning.cpus,
@@ -499,7 +501,7 @@ class Supervisor:
             if (problem := admission.find_taken_port(request.ports, self._address)) is not None:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
             instance.directory.create(request.to_document())
-            masking.save_digests(instance.directory.path, prepared.secrets_to_mask, self._key)
+            masking.save_digests(instance.directory.path, prepared.secrets_to_mask(request), self._key)
             if isinstance(instance, SlotInstance):
                 instance.create_files(prepared.batch)
         except BaseException:
@@ -536,7 +538,7 @@ class Supervisor:
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
             binds.append(f"{self._socket(request).parent}:{SOCKET_DIRECTORY}:ro")
         return containers.runner_input(
-            request,
+            environment.with_secrets(request, secrets, self._address),
             env | instance.pinning.env,
             engine=engine,
             image=self._images.name_for_engine(request.image, request.container.image_digest),
@@ -571,6 +573,7 @@ class Supervisor:
             target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
         else:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
+        target = replace(target, references=environment.deferred_values(request, context.env, self._address))
         engine = self._images if request.image else None
         slot = partial(SlotInstance, log_directory=self.logs / request.directory_name, send=self._send)
         return (slot if request.slot else JobInstance)(

@@ -319,6 +319,7 @@ def _start(command: StartJob) -> wire.Start:
             **({TOO_OLD_FOR_CONTAINER_OPTIONS: ""} if spec.needs_container_options else {}),
         },
         secret_env=dict(command.secrets),
+        unmasked_env=[name for name, variable in spec.secret_env.items() if not variable.mask],
         parameters=command.parameters,
         capacity_milli=command.capacity_milli,
         cores=requirements.required_cores,
@@ -379,7 +380,9 @@ def _gang_variables(command: StartJob) -> dict[str, str]:
 
 
 def _file(file: File) -> wire.File:
-    return wire.File(path=file.path, text=file.text, fill=file.fill, secret=file.secret, blob=file.blob)
+    return wire.File(
+        path=file.path, text=file.text, fill=file.fill, secret=file.secret, unmasked=not file.mask, blob=file.blob
+    )
 
 
 def _container(command: StartJob) -> wire.Container:

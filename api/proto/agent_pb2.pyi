@@ -1340,6 +1340,7 @@ class Start(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _builtins.int
+    UNMASKED_ENV_FIELD_NUMBER: _builtins.int
     PRIVATE_NETWORK_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
@@ -1402,6 +1403,10 @@ class Start(_message.Message):
         """
 
     @_builtins.property
+    def unmasked_env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names in `secret_env` whose values are not masked in the job's output."""
+
+    @_builtins.property
     def private_network(self) -> Global___PrivateNetwork:
         """Set for a container that joins its replica's private network. Requires the capability `container-options`."""
 
@@ -1439,11 +1444,12 @@ class Start(_message.Message):
         files: _abc.Iterable[Global___File] | None = ...,
         member: _builtins.int = ...,
         time_limit_seconds: _builtins.float = ...,
+        unmasked_env: _abc.Iterable[_builtins.str] | None = ...,
         private_network: Global___PrivateNetwork | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015
@@ -1514,6 +1520,7 @@ class File(_message.Message):
     FILL_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
+    UNMASKED_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Relative to the job directory. For a container, it may also be an absolute path inside the container."""
     text: _builtins.str
@@ -1525,6 +1532,8 @@ class File(_message.Message):
     """The digest of a blob to unpack at `path`, which may then be `.`. Requires the capability `batch`. WriteFiles leaves
     blobs unchanged.
     """
+    unmasked: _builtins.bool
+    """Do not mask this secret in the job's output."""
     def __init__(
         self,
         *,
@@ -1533,10 +1542,11 @@ class File(_message.Message):
         fill: _builtins.bool = ...,
         secret: _builtins.bool = ...,
         blob: _builtins.str = ...,
+        unmasked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "fill", b"fill", "path", b"path", "secret", b"secret", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "fill", b"fill", "path", b"path", "secret", b"secret", "text", b"text", "unmasked", b"unmasked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -67,6 +67,7 @@ class File:
     text: str = field(repr=False)
     fill: bool = False
     secret: bool = False
+    mask: bool = True
     blob: str = ""
     """The digest of an archive that the node downloads and unpacks instead of writing `text`."""
 

@@ -164,7 +164,12 @@ class JobSpec(Work, Spec):
     def needs_container_options(self) -> bool:
         """Whether the job uses a feature that only agents with the `container-options` driver implement."""
         return any(
-            (self.container is not None and self.container.has_options,),
+            (
+                self.container is not None and self.container.has_options,
+                any(not variable.mask for variable in self.secret_env.values()),
+                any(not file.mask for file in self.files.values()),
+                self.secret_env and self.referenced_secrets,
+            ),
         )
 
     @property

@@ -25,7 +25,7 @@ from rmctl.resources.kinds.job_container import (
     Ulimits,
 )
 from rmctl.resources.kinds.job_dependencies import After
-from rmctl.resources.kinds.job_files import Files, ReloadSignal
+from rmctl.resources.kinds.job_files import Files, ReloadSignal, Revision
 from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
@@ -33,6 +33,7 @@ from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
+from rmctl.resources.substitution import referenced_variables
 
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
 MAX_JOBS_PER_BUNDLE = 64
@@ -214,6 +215,16 @@ class SecretKey(Frozen):
     """The name of the secret."""
     key: Text
     """The key within the secret."""
+
+
+class SecretVariable(SecretKey):
+    """The secret key that provides an environment variable's value."""
+
+    mask: Bool = True
+    """Whether the value is replaced with `***` in the job's output."""
+    revision: Revision | None = None
+    """An opaque string, such as the key's digest in `rmctl secret list`. Changing it restarts the job, which then
+    reads the current value."""
 
 
 class Probe(Frozen):
@@ -446,8 +457,9 @@ class Work(Frozen):
     env: Environment = Field(default_factory=dict)
     """Environment variables. Names that start with `RM_` or `NORSK_` are reserved. On a node with GPUs, rmctl
     overrides `CUDA_VISIBLE_DEVICES` and `NVIDIA_VISIBLE_DEVICES`."""
-    secret_env: Annotated[dict[Text, SecretKey], AfterValidator(_environment)] = Field(default_factory=dict)
-    """Environment variables whose values are read from secrets when the job starts."""
+    secret_env: Annotated[dict[Text, SecretVariable], AfterValidator(_environment)] = Field(default_factory=dict)
+    """Environment variables whose values are read from secrets when the job starts. `command` and the probes can
+    reference them as `${env.NAME}`."""
     parameters: dict[Text, Parameter] = Field(default_factory=dict)
     """Values for `${param.NAME}` references. Each is also passed to the job as the environment variable
     `RM_PARAM_NAME`, in upper case."""
@@ -491,6 +503,11 @@ class Work(Frozen):
         yield from ((f"secretEnv.{name}", secret_key) for name, secret_key in self.secret_env.items())
         if self.container is not None and self.container.login is not None:
             yield "container.login", self.container.login
+
+    @property
+    def referenced_secrets(self) -> tuple[str, ...]:
+        """The variables that are referenced as `${env.NAME}`."""
+        return referenced_variables(text for _, text in self.texts_with_references())
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
         """Yield (field, text) for each string subject to `${…}` substitution. Strings with no `$` may be skipped."""

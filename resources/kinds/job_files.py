@@ -23,6 +23,7 @@ MAX_NAME_BYTES = 255
 MAX_PATH_BYTES = 1024
 EXPECTED = "expected a string, or an object with one of text, from, blob, or secret and key"
 ReloadSignal = Literal["HUP", "USR1", "USR2"]
+Revision = Annotated[Text, Field(min_length=1, max_length=128)]
 
 
 class FileSource(Frozen):
@@ -47,6 +48,11 @@ class FileSource(Frozen):
     """The secret whose value is the content of the file. Requires `key`."""
     key: Text | None = None
     """The key within `secret`."""
+    mask: Bool = True
+    """Whether the secret's value is replaced with `***` in the job's output."""
+    revision: Revision | None = None
+    """An opaque string, such as the key's digest in `rmctl secret list`. Changing it restarts the job, which then
+    reads the secret's current value."""
 
     @model_validator(mode="after")
     def _one_source(self) -> FileSource:
@@ -56,6 +62,8 @@ class FileSource(Frozen):
             raise ValueError("secret and key must be set together")
         if sum(source is not None for source in (self.text, self.secret, self.blob)) != 1:
             raise ValueError(EXPECTED)
+        if self.secret is None and (self.revision is not None or not self.mask):
+            raise InvalidField("revision" if self.mask else "mask", "requires secret and key")
         if self.blob is not None and not BLOB_DIGEST.fullmatch(self.blob):
             raise InvalidField("blob", f"expected sha256: and 64 lowercase hex digits, got {quoted(self.blob)}")
         if self.each is not None and self.text is None:
@@ -99,6 +107,10 @@ class JobFile(Frozen):
     """The secret whose value is the content of the file."""
     key: Text | None = None
     """The key within `secret`."""
+    mask: Bool = True
+    """Whether the secret's value is masked in the job's output."""
+    revision: Text | None = None
+    """The secret's revision, as given in the manifest."""
     template: Text | None = None
     """The template that supplies the file. Unset if it comes from the job entry."""
 
@@ -106,10 +118,11 @@ class JobFile(Frozen):
     def content(self) -> tuple[object, ...]:
         """A key that is equal for files with identical content.
 
-        It is part of run fingerprints, so `ready` and `blob` are omitted when they have their default values.
+        It is part of run fingerprints, so the newer fields are omitted when they have their default values.
         """
         optional = filter(None, ["ready" if self.ready else None, self.blob])
-        return (self.digest, self.fill, self.each, self.secret, self.key, *optional)
+        secret_options = () if self.mask and self.revision is None else (self.mask, self.revision)
+        return (self.digest, self.fill, self.each, self.secret, self.key, *optional, *secret_options)
 
 
 def filled_texts(path: str, text: str, each: str | None) -> Iterator[tuple[str, str]]:
@@ -211,7 +224,14 @@ def size_problem(size: int, limit: int) -> str | None:
 def to_job_file(source: FileSource, template: str | None = None) -> JobFile:
     """Convert a manifest's file to the form stored on a job."""
     if source.text is None:
-        return JobFile(blob=source.blob, secret=source.secret, key=source.key, template=template)
+        return JobFile(
+            blob=source.blob,
+            secret=source.secret,
+            key=source.key,
+            mask=source.mask,
+            revision=source.revision,
+            template=template,
+        )
     fill = source.fill or source.each is not None
     digest = digest_of(source.text)
     return JobFile(digest=digest, bytes=source.size, fill=fill, each=source.each, ready=source.ready, template=template)

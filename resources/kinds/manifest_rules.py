@@ -17,12 +17,20 @@ from rmctl.resources.model import Finding
 from rmctl.resources.names import key_problem
 from rmctl.resources.records.images import is_reference
 from rmctl.resources.resource import Spec
-from rmctl.resources.substitution import NODE_ADDRESS, OWN_PORT, PARAMETER, RUN_TIME, TASK_INDEX, reference_names
+from rmctl.resources.substitution import (
+    NODE_ADDRESS,
+    OWN_PORT,
+    PARAMETER,
+    RUN_TIME,
+    SECRET_VARIABLE,
+    TASK_INDEX,
+    reference_names,
+)
 from rmctl.resources.validation import FieldError
 
 KNOWN = (NODE_ADDRESS, OWN_PORT, RUN_TIME, TASK_INDEX)
 """References with a fixed name."""
-REPLACED = f"${{{PARAMETER}NAME}}, {', '.join(f'${{{name}}}' for name in KNOWN)}, {FORMS}"
+REPLACED = f"${{{PARAMETER}NAME}}, ${{{SECRET_VARIABLE}NAME}}, {', '.join(f'${{{name}}}' for name in KNOWN)}, {FORMS}"
 
 
 def new_value_errors(spec: Spec, stored: Spec | None = None) -> list[FieldError]:
@@ -96,7 +104,10 @@ def _job_findings(work: Work) -> Iterator[Finding]:
         yield Finding("image", work.image, message)
     for field, text in work.texts_with_references():
         for name in dict.fromkeys(reference_names(text)):
-            if name not in KNOWN and not name.startswith(PARAMETER) and job_reference(name) is None:
-                escaped = f"use $${{{name}}} to pass it through literally"
+            escaped = f"use $${{{name}}} to pass it through literally"
+            if name.startswith(SECRET_VARIABLE):
+                if field.startswith(("env.", "files.")):
+                    yield Finding(field, text, f"${{{name}}} is only available in command and probes; {escaped}")
+            elif name not in KNOWN and not name.startswith(PARAMETER) and job_reference(name) is None:
                 message = f"unknown reference ${{{name}}}: only {REPLACED} are substituted; {escaped}"
                 yield Finding(field, text, message)

@@ -68,7 +68,8 @@ class SecretRoutes(RouteGroup):
             existed = secrets.contains(tx, project, name, key)
             secrets.put(tx, project, name, key, digest)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
-            return {"name": name, "key": key, "digest": digest, "outcome": "configured" if existed else "created"}
+            outcome = "configured" if existed else "created"
+            return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
         return messages.json_response(await self._threads.write(write))
 

@@ -40,6 +40,12 @@ class EndlessHeader(Page):
                 self.wfile.write(b"x")
 
 
+class Echo(Page):
+    def do_GET(self) -> None:
+        self.send_response(418 if self.path == "/?token=a%20b%2Fc" else 404)
+        self.end_headers()
+
+
 class Server6(HTTPServer):
     address_family = socket.AF_INET6
 
@@ -64,6 +70,16 @@ async def test_an_http_probe_works_over_ipv4_and_ipv6(tmp_path: Path, server: ty
         Thread(target=pages.handle_request, daemon=True).start()
         target = ProbeTarget(tmp_path, {}, address, pages.server_address[1])
         assert await run_probe(Probe(http="/"), target) is None
+
+
+async def test_a_secret_in_a_url_is_encoded_and_left_out_of_the_message(tmp_path: Path) -> None:
+    with HTTPServer(("127.0.0.1", 0), Echo) as pages:
+        Thread(target=pages.handle_request, daemon=True).start()
+        references = {"node.address": "127.0.0.1", "env.TOKEN": "a b/c"}
+        target = ProbeTarget(tmp_path, {}, "127.0.0.1", pages.server_port, references=references)
+        assert await run_probe(Probe(http="/?token=${env.TOKEN}"), target) == (
+            f"http://127.0.0.1:{pages.server_port}/?token=${{env.TOKEN}} returned HTTP 418"
+        )
 
 
 async def test_the_timeout_covers_the_whole_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
