@@ -6,6 +6,8 @@ import os
 import select
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -71,6 +73,17 @@ def apply_bundle(fleet: Fleet, name: str, pool: str = "default") -> None:
     assert result.code == 0, result.err
 
 
+@contextmanager
+def a_hung_plugin(fleet: Fleet) -> Iterator[None]:
+    """Applies in the background, because the response waits for the transaction in which the filter hangs."""
+    fleet.agent("box")
+    assert fleet.rmctl("wait", "node/box").code == 0
+    with ThreadPoolExecutor() as pool:
+        pool.submit(fleet.rmctl, "apply", "-f", "-", stdin=SLEEPER.replace("NAME", "late"))
+        assert fifo_path(fleet).read_text() == "in"
+        yield
+
+
 def wait_for_exit(descriptor: int) -> None:
     """Waits for the process to exit, then closes its pidfd."""
     select.select([descriptor], [], [])
@@ -98,22 +111,16 @@ def test_a_hung_filter_rejects_its_nodes_while_other_jobs_are_placed(fleet: Flee
 
 def test_a_server_with_a_hung_plugin_stops_and_leaves_no_child(fleet: Fleet) -> None:
     server, child = start_server(fleet)
-    fleet.agent("box")
-    assert fleet.rmctl("wait", "node/box").code == 0
-    apply_bundle(fleet, "late")
-    assert fifo_path(fleet).read_text() == "in"
-    server.terminate()
+    with a_hung_plugin(fleet):
+        server.terminate()
     assert server.wait() == 0
     wait_for_exit(child)
 
 
 def test_a_server_that_is_killed_leaves_no_child(fleet: Fleet) -> None:
     server, child = start_server(fleet)
-    fleet.agent("box")
-    assert fleet.rmctl("wait", "node/box").code == 0
-    apply_bundle(fleet, "late")
-    assert fifo_path(fleet).read_text() == "in"
-    server.kill()
+    with a_hung_plugin(fleet):
+        server.kill()
     wait_for_exit(child)
 
 
