@@ -165,6 +165,7 @@ class Agent:
             tuple(map(Path, settings.shares)),
             self._list_gpus,
             self._outbox.add_slot_message,
+            settings.network_range,
         )
         self._tails = LogShipper(self._supervisor, self._outbox)
         self._commands = CommandExecutor(self._journal, self._supervisor, self._tails, self._images, self._outbox)
@@ -199,6 +200,7 @@ class Agent:
             await watching.start(self._supervisor.blobs.watch, self._read_blob)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
+            watching.start_soon(supervised, self._supervisor.networks.watch)
             space = self._settings.log_space_mib * 1024 * 1024
             watching.start_soon(supervised, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()

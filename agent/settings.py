@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from ipaddress import IPv4Network
 from pathlib import Path
+
+from rmctl.agent.containers.addresses import DEFAULT_RANGE
 
 
 @dataclass(frozen=True)
@@ -37,5 +40,7 @@ class AgentSettings:
     """The container engine's socket: `unix:/PATH` or `none`. If empty, DOCKER_HOST or the default paths are used."""
     shares: tuple[str, ...] = ()
     """Absolute paths of the host directories that containers may mount, including their subdirectories."""
+    network_range: IPv4Network = DEFAULT_RANGE
+    """The addresses from which each private network gets a /24."""
     log_space_mib: int = 2048
     """The total disk space for the logs of all jobs on the node."""

@@ -19,6 +19,7 @@ from rmctl.api.proto.translate import (
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.records.blobs import BLOB_DIGEST
+from rmctl.resources.records.container_options import check_host_name
 from rmctl.resources.records.images import DIGEST, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
@@ -55,6 +56,14 @@ class Container:
     """The required image digest, used as long as the registry still has it."""
     entrypoint: tuple[str, ...] = ()
     options: ContainerOptions = field(default_factory=ContainerOptions)
+
+
+@dataclass(frozen=True)
+class PrivateNetwork:
+    """The network of a replica (BUNDLE.ROLE). `members` maps each of its jobs (BUNDLE.ROLE.JOB) to its host names."""
+
+    replica: str
+    members: Mapping[str, tuple[str, ...]]
 
 
 @dataclass(frozen=True)
@@ -113,6 +122,7 @@ class StartRequest:
     referenced_secrets: tuple[str, ...] = ()
     """The variables that `command` and the probes reference as `${env.NAME}`. If there are any, those fields stay
     unresolved until they are used, because the request is stored on disk."""
+    private_network: PrivateNetwork | None = None
 
     @property
     def key(self) -> JobKey:
@@ -137,12 +147,19 @@ class StartRequest:
             "files_version": "",
             "unmasked_env": (),
             "referenced_secrets": (),
+            "private_network": None,
         }
         return {
-            name: _changed_fields(value) if isinstance(value, Probe | Container) else value
+            name: _field_to_document(value)
             for name, value in vars(self).items()
             if name not in unused or value != unused[name]
         }
+
+
+def _field_to_document(value: object) -> object:
+    if isinstance(value, PrivateNetwork):
+        return asdict(value)
+    return _changed_fields(value) if isinstance(value, Probe | Container) else value
 
 
 def _changed_fields(value: Probe | Container) -> Document:
@@ -169,7 +186,14 @@ def from_document(document: Document) -> StartRequest:
     stored = document.get("container", {})
     options = options_from_document(stored.get("options", {}))
     container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ())), "options": options}))
-    return StartRequest(**(document | probes | lists | {"container": container}))
+    network = _stored_network(document.get("private_network"))
+    return StartRequest(**(document | probes | lists | {"container": container, "private_network": network}))
+
+
+def _stored_network(document: Document | None) -> PrivateNetwork | None:
+    if document is None:
+        return None
+    return PrivateNetwork(document["replica"], {job: tuple(names) for job, names in document["members"].items()})
 
 
 def _stored_probe(document: Document | None) -> Probe | None:
@@ -213,6 +237,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,
         unmasked_env=tuple(start.unmasked_env),
+        private_network=_private_network(start) if start.HasField("private_network") else None,
     )
     _validate(request)
     for file in start.files:
@@ -244,6 +269,24 @@ def _environment(start: wire.Start) -> dict[str, str]:
     env = {name: text for name, text in start.env.items() if not understood.get(name)}
     extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
     return env | {name: value for name, value in extra.items() if value}
+
+
+def _private_network(start: wire.Start) -> PrivateNetwork:
+    """Parse and validate the job's network. The job is a member even if the server's list is out of date."""
+    replica, _, name = start.job.rpartition(".")
+    if start.private_network.replica != replica:
+        raise InvalidSpec(f'network: expected the replica "{replica}", got "{start.private_network.replica}"')
+    if not start.image or start.container.network:
+        raise InvalidSpec("network: only a container without container.network can join a private network")
+    try:
+        members = {
+            member.job: tuple(dict.fromkeys(map(check_host_name, member.names)))
+            for member in start.private_network.members
+        }
+    except ValueError as error:
+        raise InvalidSpec(f"network: {error}") from error
+    members.setdefault(start.job, (name,))
+    return PrivateNetwork(replica, members)
 
 
 def _validate(request: StartRequest) -> None:

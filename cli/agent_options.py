@@ -5,11 +5,14 @@ from __future__ import annotations
 import ipaddress
 import re
 
+from rmctl.agent.containers.addresses import DEFAULT_RANGE, SUBNET_PREFIX
 from rmctl.cli.errors import UsageError
 from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.names import MAX_SUBDOMAIN, capability_problem
 
 MAX_VCPU = 100_000
+RANGE_PREFIXES = range(8, SUBNET_PREFIX + 1)
+SPECIAL_RANGES = tuple(map(ipaddress.IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")))
 HOST = re.compile(r"\w([-\w]*\w)?(\.\w([-\w]*\w)?)*\.?", re.ASCII)
 
 
@@ -31,6 +34,19 @@ def check_address(text: str) -> str:
         if numeric or len(text) > MAX_SUBDOMAIN or not HOST.fullmatch(text):
             raise UsageError(f'--address "{text}": expected an IP address or a host name') from None
     return text
+
+
+def parse_network_range(text: str) -> ipaddress.IPv4Network:
+    try:
+        network = ipaddress.IPv4Network(text)
+    except ValueError:
+        network = None
+    if network is None or network.prefixlen not in RANGE_PREFIXES or any(map(network.overlaps, SPECIAL_RANGES)):
+        raise UsageError(
+            f'--network-range "{text}": expected an IPv4 unicast network from /{RANGE_PREFIXES[0]} to '
+            f"/{RANGE_PREFIXES[-1]}, such as {DEFAULT_RANGE}"
+        )
+    return network
 
 
 def check_capability(text: str) -> str:

@@ -52,6 +52,15 @@ class Image(NamedTuple):
     """The digest of this platform's manifest, reported only by Podman. It differs from that of a manifest list."""
 
 
+class Network(NamedTuple):
+    """A container network. `subnets` are in CIDR notation."""
+
+    name: str
+    subnets: tuple[str, ...]
+    has_dns: bool = True
+    """Whether the engine resolves the aliases of the network's containers. Podman needs a plugin for that."""
+
+
 class EngineError(Exception):
     """The engine rejected or failed a call. The message comes from the engine."""
 
@@ -65,7 +74,7 @@ class EngineTimeout(EngineUnreachable):
 
 
 class EngineNotFound(EngineError):
-    """The image or container does not exist."""
+    """The image, container, volume or network does not exist."""
 
 
 class Engine:
@@ -152,6 +161,55 @@ class Engine:
         """Remove a volume if it exists. Raises EngineError, for example if the volume is in use."""
         with suppress(EngineNotFound):
             self._request_json("DELETE", f"/volumes/{name}")
+
+    def list_networks(self, label: str = "") -> tuple[Network, ...]:
+        """Return all networks, or those with the label (`KEY=VALUE`). Raises EngineError."""
+        query = {"filters": json.dumps({"label": [label]})} if label else {}
+        networks = self._request_json("GET", self._network_query_path(""), query)
+        if not isinstance(networks, list):
+            raise EngineUnreachable(f"{self._path} returned an invalid network list")
+        return tuple(map(self._parse_network, networks))
+
+    def find_network(self, name: str) -> Network | None:
+        """Return a network, or None if it does not exist. Raises EngineError."""
+        try:
+            return self._parse_network(self._request_json("GET", self._network_query_path(f"/{name}")))
+        except EngineNotFound:
+            return None
+
+    def _network_query_path(self, suffix: str) -> str:
+        """Use Podman's native API: describing a network through its Docker API turns off that network's isolation."""
+        return f"{PODMAN_API}/networks{suffix}/json" if self.is_podman() else f"/networks{suffix}"
+
+    def _parse_network(self, network: Any) -> Network:
+        try:
+            if self._podman_version:
+                subnets = tuple(pool["subnet"] for pool in network.get("subnets") or ())
+                return Network(network["name"], subnets, has_dns=bool(network.get("dns_enabled")))
+            pools = (network.get("IPAM") or {}).get("Config") or ()
+            return Network(network["Name"], tuple(pool["Subnet"] for pool in pools if pool.get("Subnet")))
+        except (KeyError, AttributeError, TypeError) as error:
+            raise EngineUnreachable(f"{self._path} returned an invalid network") from error
+
+    def create_network(self, name: str, subnet: str, gateway: str, labels: Mapping[str, str]) -> Network:
+        """Create a bridge that is isolated from other such bridges. Raises EngineError, as when the subnet is in use.
+
+        Podman sets its `isolate` option on every bridge that is created through its Docker API.
+        """
+        settings = {
+            "Name": name,
+            "CheckDuplicate": True,  # before API 1.44, Docker allows several networks with the same name
+            "Driver": "bridge",
+            "IPAM": {"Config": [{"Subnet": subnet, "Gateway": gateway}]},
+            "Labels": dict(labels),
+        }
+        self._request_json("POST", "/networks/create", body=settings)
+        return self._parse_network(self._request_json("GET", self._network_query_path(f"/{name}")))
+
+    def remove_network(self, name: str) -> None:
+        """Remove a network if it exists. Raises EngineError, for example if a container is using it."""
+        with suppress(EngineNotFound):
+            self._request_json("DELETE", f"/networks/{name}")
 
     def list_images(self) -> tuple[Image, ...]:
         """Return the local images. Raises EngineError."""

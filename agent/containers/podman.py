@@ -77,7 +77,11 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
         spec["stop_signal"] = int(settings["StopSignal"])
     if "CpusetCpus" in host:
         spec.setdefault("resource_limits", {})["cpu"] = {"cpus": host["CpusetCpus"]}
-    if "NetworkMode" in host:
+    if "NetworkingConfig" in settings:
+        spec["netns"] = {"nsmode": "bridge"}
+        endpoints = settings["NetworkingConfig"]["EndpointsConfig"]
+        spec["networks"] = {network: _endpoint(endpoint) for network, endpoint in endpoints.items()}
+    elif "NetworkMode" in host:
         spec["netns"] = {"nsmode": host["NetworkMode"]}
     return spec
 
@@ -97,6 +101,14 @@ def has_cpusets(info: Any) -> bool:
 def _split_bind(bind: str) -> tuple[str, str, list[str]]:
     source, path, *options = bind.split(":")
     return source, path, options[0].split(",") if options else []
+
+
+def _endpoint(endpoint: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "static_ips": [endpoint["IPAMConfig"]["IPv4Address"]],
+        "static_mac": endpoint["MacAddress"],
+        "aliases": endpoint["Aliases"],
+    }
 
 
 def _port(inner: str, outer: Mapping[str, str]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rmctl.agent.container_options import ContainerOptions
+from rmctl.agent.containers.addresses import Endpoint, mac_address_of
 from rmctl.agent.containers.runner import LOG_BYTES, MIB
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
@@ -42,6 +43,7 @@ def runner_input(
     address: str,
     owner: str,
     cpu_list: str,
+    endpoint: Endpoint | None,
 ) -> str:
     """Return the runner's JSON request. `env` is the container's complete environment, including secrets.
 
@@ -60,7 +62,7 @@ def runner_input(
             "secrets": [env[name] for name in request.referenced_secrets],
             "volumes": {volume_name(request, name): labels for name in named_volumes(request)},
             "container": {
-                **settings_of(request, env, binds, address, cpu_list),
+                **settings_of(request, env, binds, address, cpu_list, endpoint),
                 "Image": image,
                 "Labels": {**labels, INSTANCE: request.instance},
             },
@@ -78,7 +80,12 @@ def volume_name(request: StartRequest, name: str) -> str:
 
 
 def settings_of(
-    request: StartRequest, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
+    request: StartRequest,
+    env: Mapping[str, str],
+    binds: Sequence[str],
+    address: str,
+    cpu_list: str = "",
+    endpoint: Endpoint | None = None,
 ) -> Document:
     """Return the container's configuration in the engine's API format, without the image."""
     container = request.container
@@ -109,6 +116,8 @@ def settings_of(
         settings["HostConfig"]["CpusetCpus"] = cpu_list
     if container.network:
         settings["HostConfig"]["NetworkMode"] = container.network
+    if endpoint is not None:
+        _join_network(settings, endpoint)
     if container.user:
         settings["User"] = container.user
     if container.options.hostname:
@@ -123,6 +132,24 @@ def settings_of(
         absolute = request.working_dir.startswith("/")
         settings["WorkingDir"] = request.working_dir if absolute else f"{JOB_DIRECTORY}/{request.working_dir}"
     return settings
+
+
+def _join_network(settings: Document, endpoint: Endpoint) -> None:
+    """Connect the container to its private network. The job's own `extraHosts` and `localhost` take precedence."""
+    host = settings["HostConfig"]
+    extra = [entry.replace(f":{HOST_GATEWAY}", f":{endpoint.gateway}") for entry in host.get("ExtraHosts", ())]
+    defined = {"localhost", *(entry.partition(":")[0] for entry in extra)}
+    host["ExtraHosts"] = extra + [f"{name}:{address}" for name, address in endpoint.hosts if name not in defined]
+    host["NetworkMode"] = endpoint.network
+    settings["NetworkingConfig"] = {
+        "EndpointsConfig": {
+            endpoint.network: {
+                "IPAMConfig": {"IPv4Address": str(endpoint.address)},
+                "MacAddress": mac_address_of(endpoint.address),
+                "Aliases": list(endpoint.aliases),
+            }
+        }
+    }
 
 
 def _host_options(options: ContainerOptions, address: str) -> Document:

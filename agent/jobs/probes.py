@@ -12,12 +12,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from http.client import HTTPException
+from ipaddress import IPv4Address
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import anyio
 from anyio import to_thread
 
+from rmctl.agent.containers.addresses import is_routed
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.http_client import fetch
 from rmctl.agent.jobs.environment import resolve_probe, url_host
@@ -48,6 +50,13 @@ class Inconclusive:
     reason: str
 
 
+class NoRoute(Exception):
+    """The agent cannot reach a container's private network."""
+
+
+NO_ROUTE = Inconclusive(
+    "the agent has no route to the private network; with a rootless engine, use an exec probe or publish the port"
+)
 ProbeResult = str | Inconclusive | None
 """None on success, Inconclusive if the probe could not run, or else a string explaining why the job failed it."""
 
@@ -59,6 +68,9 @@ class ProbeTarget:
     `wrapper` is a command prefix that runs a command inside the job's container. `missing` names the job's secret
     variables that are absent from `env`. `cpus` are the CPUs that the job is pinned to. `references` holds the
     values for probes that are stored unresolved because the job references a secret.
+
+    `private_address` is a container's address on its private network. The probes use it for all ports other than its
+    declared `host_ports`.
     """
 
     directory: Path
@@ -69,6 +81,8 @@ class ProbeTarget:
     missing: tuple[str, ...] = ()
     cpus: tuple[int, ...] = ()
     references: Mapping[str, str] = field(default_factory=dict, repr=False)
+    private_address: IPv4Address | None = None
+    host_ports: tuple[str, ...] = ()
 
     @property
     def missing_warning(self) -> str:
@@ -90,14 +104,26 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
             else result
         )
     if probe.tcp:
-        return await _tcp(target.address, probe.tcp)
+        return await _tcp(probe.tcp, target)
     return await wait_in_thread(_http, probe.http, shown_url, target)
 
 
-async def _tcp(address: str, port: int) -> ProbeResult:
+def _host_for(port: int, host: str, target: ProbeTarget) -> str:
+    """Return `host`, or the container's address for a port that is not published. Raises NoRoute and OSError."""
+    if target.private_address is None or f"{port}/tcp" in target.host_ports:
+        return host
+    if not is_routed(target.private_address):  # the default route would send the probe to another machine
+        raise NoRoute
+    return str(target.private_address)
+
+
+async def _tcp(port: int, target: ProbeTarget) -> ProbeResult:
     try:
+        address = _host_for(port, target.address, target)
         with anyio.fail_after(PROBE_TIMEOUT_SECONDS):
             await (await anyio.connect_tcp(address, port)).aclose()
+    except NoRoute:
+        return NO_ROUTE
     except TimeoutError:
         return f"tcp {port} timed out"
     except OSError as error:
@@ -112,9 +138,12 @@ def _http(url: str, shown_url: str, target: ProbeTarget) -> ProbeResult:
         url, shown_url = origin + url, origin + shown_url
     try:
         parts = urlsplit(url)
-        address = (parts.hostname or target.address, parts.port or 80)
+        port = parts.port or 80
+        address = (_host_for(port, parts.hostname or target.address, target), port)
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         status, _ = fetch(address, "GET", path, {}, timeout_seconds=PROBE_TIMEOUT_SECONDS, max_bytes=0)
+    except NoRoute:
+        return NO_ROUTE
     except TimeoutError:
         return f"{shown_url} timed out"
     except (OSError, HTTPException, ValueError) as error:

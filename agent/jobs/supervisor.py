@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from ipaddress import IPv4Network
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -14,6 +15,7 @@ import structlog
 from anyio import CancelScope, Lock, sleep, to_thread
 from anyio.abc import TaskGroup
 
+from rmctl.agent.containers.addresses import DEFAULT_RANGE, Endpoint
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import PULL_REFUSED, ImageManager, ImageRequest
 from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, JobRejected
@@ -31,6 +33,7 @@ from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
+from rmctl.agent.jobs.networks import PrivateNetworks
 from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes, stop_orphans
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
@@ -87,6 +90,7 @@ class Supervisor:
         shares: Sequence[Path] = (),
         list_gpus: Callable[[], Collection[str]] = tuple,
         send: Send = lambda _message: None,
+        network_range: IPv4Network = DEFAULT_RANGE,
     ) -> None:
         self._data = data
         self._instances = data / "instances"
@@ -106,6 +110,7 @@ class Supervisor:
         self._files = InstanceFiles(data, self._jobs, address, images)
         self.blobs = self._files.blobs
         self.job_data = JobData(data, images)
+        self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._shares = shares
         """The host directories that containers may mount."""
         self._agent_env = dict(os.environ)
@@ -129,6 +134,9 @@ class Supervisor:
     def alive(self) -> frozenset[str]:
         """Return the IDs of the running instances."""
         return frozenset(instance.facts.id for instance in self.instances() if instance.facts.alive)
+
+    def _list_running(self) -> list[StartRequest]:
+        return [instance.request for instance in self.instances() if instance.facts.alive]
 
     def find(self, instance_id: str) -> JobInstance | None:
         return self._table.find(instance_id)
@@ -227,6 +235,8 @@ class Supervisor:
             await self._images.refresh()
         if (delay := await self._remove_predecessors(request)) is not None:
             return delay
+        if not prepare and self._is_address_taken(request):
+            return Deferred("the previous instance is still using the job's address", PREDECESSOR_RETRY_SECONDS)
         try:
             request = admission.resolve_shares(environment.resolve_references(request, self._address), self._shares)
             resolved = environment.resolve_files(files, request, self._address)
@@ -244,6 +254,13 @@ class Supervisor:
             await self._mark_prepared(instance, prepared)
             return Applied()
         return await self._start_admitted(instance, prepared)
+
+    def _is_address_taken(self, request: StartRequest) -> bool:
+        """Return True if another instance of the job has its fixed address on the private network."""
+        return request.private_network is not None and any(
+            other.facts.alive and other.request.private_network is not None and other.facts.state != "prepared"
+            for other in self._table.in_directory(request.directory_name)
+        )
 
     def _add_instance(self, request: StartRequest, prepared: Prepared) -> JobInstance:
         directory, context = (
@@ -389,6 +406,8 @@ class Supervisor:
                 self._files.forget(name)
             for instance in deleted:
                 await self._remove(instance)
+        if any(instance.request.private_network is not None for instance in deleted):
+            await self.networks.remove_unused()
         return Applied()
 
     async def _remove_predecessors(self, request: StartRequest) -> Deferred | None:
@@ -436,8 +455,8 @@ class Supervisor:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
         env = self._environment(request, secrets, self._list_gpus())
         environment.with_secrets(request, secrets, self._address)  # rejects unknown references
-        alive = [instance.request for instance in self.instances() if instance.facts.alive]
-        admit(request, self._resources, alive, has_engine=bool(request.image and self._images.find_socket()))
+        has_engine = bool(request.image and self._images.find_socket())
+        admit(request, self._resources, self._list_running(), has_engine=has_engine)
         return env
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
@@ -456,7 +475,8 @@ class Supervisor:
             runner_input, group, limits = "", "", (request.memory_mib, instance.pinning.cpu_list)
             mounts = await self._files.write(request, directory, prepared.files)
             if request.image:
-                runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
+                endpoint = await self._join_network(instance)
+                runner_input = self._runner_input(instance, prepared.secrets, mounts, endpoint, has_socket=has_socket)
             elif self._cgroup_root:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             command = environment.with_secrets(request, prepared.secrets, self._address).command
@@ -524,8 +544,22 @@ class Supervisor:
             log.warning("cannot pin a job to cores", job=request.job, reason=assigned.unpinned_reason)
         await to_thread.run_sync(pinning.save, instance.directory, assigned)
 
+    async def _join_network(self, instance: JobInstance) -> Endpoint | None:
+        """Prepare the instance's private network, if it has one. Raises JobRejected, EngineError and OSError."""
+        if instance.request.private_network is None:
+            return None
+        endpoint = await self.networks.join(instance.request)
+        instance.target = replace(instance.target, private_address=endpoint.address)
+        return endpoint
+
     def _runner_input(
-        self, instance: JobInstance, secrets: Mapping[str, str], mounts: Mapping[str, str], *, has_socket: bool
+        self,
+        instance: JobInstance,
+        secrets: Mapping[str, str],
+        mounts: Mapping[str, str],
+        endpoint: Endpoint | None,
+        *,
+        has_socket: bool,
     ) -> str:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
         request, engine = instance.request, self._images.find_socket()
@@ -547,6 +581,7 @@ class Supervisor:
             address=self._address,
             owner=str(self._data),
             cpu_list=instance.pinning.cpu_list,
+            endpoint=endpoint,
         )
 
     def _job_directory(self, request: StartRequest) -> Path:
@@ -571,6 +606,7 @@ class Supervisor:
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
             target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
+            target = replace(target, private_address=self.networks.find_address(request), host_ports=request.ports)
         else:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
         target = replace(target, references=environment.deferred_values(request, context.env, self._address))
@@ -588,7 +624,7 @@ class Supervisor:
         )
 
     def sweep_containers(self) -> None:
-        """Remove the containers of instances that exited while the engine was unavailable."""
+        """Remove the containers and networks of instances that exited while the engine was unavailable."""
         assert self._tasks is not None, "call open() first"
         self._tasks.start_soon(supervised, self._sweep_containers)
 
@@ -600,6 +636,7 @@ class Supervisor:
                 if name not in self.orphans and (instance is None or not instance.facts.alive):
                     log.info("removing a leftover container", instance=name)
                     await self._images.call(partial(Engine.remove_container, name=name))
+            await self.networks.sweep()
 
     def _directory_lock(self, name: str) -> Lock:
         """Return the lock that guards the creation and removal of a job directory."""

@@ -8,7 +8,8 @@ from typing import Annotated
 
 import typer
 
-from rmctl.cli.agent_options import check_address, check_capability, check_capacity, parse_label
+from rmctl.agent.containers.addresses import DEFAULT_RANGE
+from rmctl.cli.agent_options import check_address, check_capability, check_capacity, parse_label, parse_network_range
 from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.contexts import read_token
 from rmctl.cli.client.kinds import NODE
@@ -66,6 +67,9 @@ def agent(
     share: Annotated[
         list[str] | None, typer.Option(metavar="DIR", help="host directory that containers may mount; repeatable")
     ] = None,
+    network_range: Annotated[
+        str, typer.Option(metavar="CIDR", help="addresses for private networks, each of which takes a /24")
+    ] = str(DEFAULT_RANGE),
     log_space: Annotated[int, typer.Option(min=1, metavar="MIB", help="total disk space for job logs")] = 2048,
     stop_jobs: Annotated[
         bool,
@@ -83,6 +87,7 @@ def agent(
         check_address(address)
     labels = dict(map(parse_label, label or ()))
     capabilities = tuple(map(check_capability, capability or ()))
+    subnets = parse_network_range(network_range)
     data_dir = data or data_directory() / "agents" / name
     if stop_jobs:
         from rmctl.agent import main as agent_main
@@ -111,6 +116,7 @@ def agent(
         metadata=metadata,
         engine=engine,
         shares=tuple(share or ()),
+        network_range=subnets,
         log_space_mib=log_space,
     )
     configure()

@@ -143,8 +143,10 @@ class Site:
         mount = (
             f"mount -t tmpfs -o size=10m tmpfs {directory} && exec podman system service --time 0 unix://{socket_path}"
         )
-        with _running(["unshare", "-m", "sh", "-c", mount], environment, self.directory / "small.log") as process:
-            _wait_for(process, lambda: _list_images(socket_path), EngineUnreachable)
+        with running_process(
+            ["unshare", "-m", "sh", "-c", mount], environment, self.directory / "small.log"
+        ) as process:
+            wait_for_engine(process, socket_path)
             yield socket_path
 
     def _file(self, name: str, text: str) -> str:
@@ -180,8 +182,8 @@ def running_engine(
         command = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(command)}"]
     if isolate_network:
         command = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(command)}"]
-    with _running(command, site.environment, site.directory / "engine.log") as process:
-        _wait_for(process, lambda: _list_images(path), EngineUnreachable)
+    with running_process(command, site.environment, site.directory / "engine.log") as process:
+        wait_for_engine(process, path)
         yield process
 
 
@@ -201,13 +203,15 @@ def _registry(directory: Path, *, login: bool = False) -> Iterator[Registry]:
         settings["auth"] = {"htpasswd": {"realm": "test", "path": str(directory / "users")}}
     (directory / "settings.yml").write_text(json.dumps(settings))
     command, log = ["docker-registry", "serve", str(directory / "settings.yml")], directory / "log"
-    with _running(command, dict(os.environ), log) as process:
+    with running_process(command, dict(os.environ), log) as process:
         _wait_for(process, lambda: socket.create_connection((host, port)).close(), OSError)
         yield Registry(f"{host}:{port}", process, log)
 
 
 @contextmanager
-def _running(command: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def running_process(
+    command: Sequence[str], environment: dict[str, str], log: Path
+) -> Iterator[subprocess.Popen[bytes]]:
     with (
         log.open("ab") as output,
         subprocess.Popen(command, env=environment, stdout=output, stderr=output, cwd=log.parent) as process,
@@ -216,6 +220,10 @@ def _running(command: Sequence[str], environment: dict[str, str], log: Path) -> 
             yield process
         finally:
             process.terminate()
+
+
+def wait_for_engine(process: subprocess.Popen[bytes], path: Path) -> None:
+    _wait_for(process, lambda: _list_images(path), EngineUnreachable)
 
 
 def _list_images(path: Path) -> None:

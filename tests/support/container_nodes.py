@@ -1,0 +1,188 @@
+"""Nodes with real container networks: each has its own Podman in its own network namespace.
+
+A namespace has no route to the outside. Its agent reaches the server through a Unix socket.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import IO
+
+from rmctl.agent.containers.engine import Engine
+from tests.support.container_engine import ENGINE, STORAGE, running_process, wait_for_engine
+from tests.support.fleet import COMMAND, Fleet, Popen, Process
+from tests.support.waiting import until
+
+NETWORK_PROGRAMS = ("podman", "netavark", "aardvark-dns", "iptables", "catatonit", "busybox", "root")
+IMAGE = "busybox:1"
+"""Every node has this image."""
+SET_UP = """\
+busybox ip link set lo up
+busybox ip address add {address}/32 dev lo
+for directory in /run/containers /run/netns /var/lib/cni; do
+    mkdir -p $directory
+    mount -t tmpfs tmpfs $directory
+done
+mount --bind resolv.conf /etc/resolv.conf
+exec podman system service --time 0 unix://{socket}
+"""
+
+
+class ContainerNode:
+    """`address` is the node's IP address, and `socket` is its engine's socket."""
+
+    def __init__(self, address: str, socket: Path, pid: int, environment: Mapping[str, str]) -> None:
+        self.address = address
+        self.socket = socket
+        self.enter = ("nsenter", "--net", f"--target={pid}")
+        """A prefix that runs a command in the node's network namespace."""
+        self._environment = environment
+
+    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([*self.enter, *command], capture_output=True, text=True, check=False)
+
+    def fetch(self, port: int) -> str:
+        """Return the page at a port of the node, or else the client's error."""
+        result = self.run("busybox", "wget", "-qO-", f"http://{self.address}:{port}/")
+        return (result.stdout or result.stderr).strip()
+
+    def podman(self, *args: str, stdin: bytes = b"") -> str:
+        command = [*self.enter, "--mount", "podman", *args]
+        result = subprocess.run(command, env=self._environment, input=stdin, capture_output=True, check=False)
+        assert result.returncode == 0, result.stderr.decode()
+        return result.stdout.decode()
+
+    def networks(self) -> dict[str, tuple[str, ...]]:
+        """Return the subnets of each network, except for the engine's default network."""
+        with Engine(self.socket) as engine:
+            return {network.name: network.subnets for network in engine.list_networks() if network.name != "podman"}
+
+    def leftovers(self) -> list[str]:
+        """Return the names of all containers, networks and volumes."""
+        return [*self.podman("ps", "-a", "--format={{.Names}}").split(), *self.networks(), *self.volumes()]
+
+    def volumes(self) -> list[str]:
+        return self.podman("volume", "ls", "--quiet").split()
+
+
+@contextmanager
+def a_container_node(address: str = "192.0.2.1", backend: str = "netavark") -> Iterator[ContainerNode]:
+    """`backend` is Podman's network backend. `cni` has no DNS."""
+    with tempfile.TemporaryDirectory(prefix="rmctl-node-") as name:
+        directory = Path(name)
+        socket = directory / "engine.sock"
+        settings = ENGINE.format(directory=directory).replace('netns = "host"\n', "").replace('"cni"', f'"{backend}"')
+        (directory / "containers.conf").write_text(settings)
+        (directory / "storage.conf").write_text(STORAGE.format(directory=directory))
+        (directory / "resolv.conf").write_text(f"nameserver {address}\n")
+        environment = {
+            **os.environ,
+            "CONTAINERS_CONF": str(directory / "containers.conf"),
+            "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
+            "TMPDIR": name,
+        }
+        command = ["unshare", "--net", "--mount", "sh", "-ec", SET_UP.format(address=address, socket=socket)]
+        with running_process(command, environment, directory / "engine.log") as process:
+            wait_for_engine(process, socket)
+            node = ContainerNode(address, socket, process.pid, environment)
+            with Path(f"/proc/{process.pid}/ns/mnt").open("rb") as namespace:
+                try:
+                    node.podman("load", stdin=_image_archive())
+                    yield node
+                finally:
+                    node.podman("rm", "--all", "--force", "--time=0")  # the DNS server exits with the last container
+                    process.terminate()
+                    until(lambda: not _has_processes(os.fstat(namespace.fileno())))
+
+
+def _has_processes(namespace: os.stat_result) -> bool:
+    """Podman's cleanup processes outlive the engine, and write to its directory."""
+    for path in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if os.path.samestat((path / "ns/mnt").stat(), namespace):
+                return True
+    return False
+
+
+@cache
+def _image_archive() -> bytes:
+    """Return the image in the format of `docker save`. Loading it gives it the same digest on every node."""
+    applets = subprocess.run(["busybox", "--list"], capture_output=True, text=True, check=True).stdout.split()
+    links = {f"bin/{applet}": "busybox" for applet in applets if applet != "busybox"}
+    layer = _archive({"bin/busybox": Path("/bin/busybox").read_bytes()}, links)
+    config = {
+        "os": "linux",
+        "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
+        "config": {"Env": ["PATH=/bin"], "Cmd": ["sh"]},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
+    }
+    manifest = [{"Config": "config.json", "RepoTags": [f"docker.io/library/{IMAGE}"], "Layers": ["layer.tar"]}]
+    documents = {"config.json": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()}
+    return _archive({"layer.tar": layer, **documents}, {})
+
+
+def _archive(files: Mapping[str, bytes], links: Mapping[str, str]) -> bytes:
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(content), 0o755
+            tar.addfile(entry, io.BytesIO(content))
+        for name, target in links.items():
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.linkname = tarfile.SYMTYPE, target
+            tar.addfile(entry)
+    return archive.getvalue()
+
+
+class ContainerFleet(Fleet):
+    """A fleet whose agents run in the network namespaces of their engines."""
+
+    def __init__(self, directory: Path, engines: ExitStack) -> None:
+        super().__init__(directory)
+        self.hosts: dict[str, ContainerNode] = {}
+        self._engines = engines
+
+    def agent(self, name: str, *flags: str, host: ContainerNode | None = None) -> Process:
+        """Start a new agent on `host`, or else on a new node."""
+        self.hosts[name] = host or self._engines.enter_context(a_container_node(f"192.0.2.{len(self.hosts) + 1}"))
+        return super().agent(name, *flags)
+
+    def kill_agent(self, name: str) -> None:
+        self.agents[name].popen.kill()
+        self.agents[name].popen.wait()
+
+    def restart_agent(self, name: str, *flags: str) -> Process:
+        self.agents[name] = super().restart_agent(name, *flags)
+        return self.agents[name]
+
+    def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
+        if args[0] != "agent":
+            return super()._spawn(args, stdin, stderr)
+        host = self.hosts[args[2]]
+        command = [*host.enter, *COMMAND, *args, f"--engine=unix:{host.socket}", f"--address={host.address}"]
+        return subprocess.Popen(
+            command, env=self.environment, stdin=stdin, stdout=subprocess.PIPE, stderr=stderr, text=True
+        )
+
+
+@contextmanager
+def a_container_fleet() -> Iterator[ContainerFleet]:
+    """Start a server without nodes."""
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, ExitStack() as engines:
+        fleet = ContainerFleet(Path(directory), engines)
+        try:
+            fleet.server()
+            yield fleet
+        finally:
+            fleet.end()
