@@ -1,0 +1,32 @@
+"""The result of converting a compose project."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from rmctl.cli.compose.findings import Finding, KeyPath, Location, error
+from rmctl.resources.canonical_json import Document
+
+
+@dataclass(frozen=True)
+class Conversion:
+    """A bundle and the secret that it needs. The bundle is incomplete if any finding is an error.
+
+    The `from` paths in `document` are relative to `directory`, and its secret references have no revisions.
+    `origins` maps the bundle's field paths to the compose keys that they came from. The empty path is the whole file.
+    """
+
+    name: str
+    document: Document
+    directory: Path
+    secret_name: str
+    secret_values: Mapping[str, str] = field(repr=False)
+    findings: tuple[Finding, ...]
+    origins: Mapping[str, tuple[Location, KeyPath]]
+
+    def locate(self, field: str, message: str) -> Finding:
+        """Return an error in a field such as `spec.jobs[1].env.A` as an error in the compose file."""
+        parents = (path for path in self.origins if f"{field}.".startswith((f"{path}.", f"{path}[")))
+        return error(*self.origins[max(parents, key=len, default="")], message)
