@@ -7,10 +7,12 @@ A comment before an indented block specifies how the block is used. A page's blo
     <!-- file: a.yaml -->   write the block to this file
     <!-- more: a.yaml -->   append the block to this file
 
-Two directives do not take a block:
+Three directives do not take a block:
 
     <!-- setup: COMMAND --> run a command that is hidden from readers
     <!-- own server -->     the page starts its own server, in an empty data directory
+    <!-- containers -->     the page's agents have Podman and the image `busybox:1`. Requires `own server`, and the
+                            page is skipped without root and the programs from `./dev setup`
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import textwrap
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,6 +41,8 @@ from rmctl.cli.demo.run import POOL_EXAMPLE, start_nodes
 from rmctl.cli.demo.workspace import claim_workspace
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import load
+from tests.support.container_nodes import NETWORK_PROGRAMS, a_container_node
+from tests.support.programs import is_available
 
 ROOT = Path(__file__).resolve().parent.parent
 BLOCK = re.compile(
@@ -48,6 +52,7 @@ BLOCK = re.compile(
     re.MULTILINE,
 )
 OWN_SERVER = "<!-- own server -->"
+CONTAINERS = "<!-- containers -->"
 PAGE_TIMEOUT_SECONDS = 600
 STARTS_SERVER = re.compile(r"^rmctl server(?: [^&\n]*)?&", re.MULTILINE)
 STARTS_AGENT = re.compile(r"rmctl agent --node ([a-z0-9-]+)[^&\n]*&", re.MULTILINE)
@@ -117,17 +122,24 @@ def demo() -> Iterator[Path]:
 def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> bool:
     """Run a page's commands, and return True if each exited with the expected code."""
     name, text = str(page.relative_to(ROOT)), page.read_text(encoding="utf-8")
+    if CONTAINERS in text and not all(map(is_available, NETWORK_PROGRAMS)):
+        print(f"skip {name}: run ./dev setup and ./dev docs as root", flush=True)
+        return True
     started = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="rmctl-page-") as directory:
+    with tempfile.TemporaryDirectory(prefix="rmctl-page-") as directory, ExitStack() as engines:
         page_data = Path(directory) / "data" if OWN_SERVER in text else data
         path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {**os.environ, "PATH": path, "RM_DATA": str(page_data)}
         environment |= {"HOME": directory, "RMCTL_CONFIG": f"{directory}/config.toml"}
         for unwanted in ("RMCTL_SERVER", "RM_JOIN_TOKEN"):
             environment.pop(unwanted, None)
+        command = ["bash", "-c", script(name, text, verbose=verbose)]
+        if CONTAINERS in text:
+            node = engines.enter_context(a_container_node())
+            command, environment["DOCKER_HOST"] = [*node.enter, *command], f"unix://{node.socket}"
         try:
             result = subprocess.run(
-                ["bash", "-c", script(name, text, verbose=verbose)],
+                command,
                 cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT, text=True, timeout=PAGE_TIMEOUT_SECONDS, check=False,
             )  # fmt: skip
