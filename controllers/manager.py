@@ -18,6 +18,7 @@ from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import MAX_RECONCILES_PER_TX, ReconcileLoop
 from rmctl.store import effects, nodes, pauses, queue
+from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
@@ -45,6 +46,7 @@ class Manager:
         retention: Retention | None = None,
         scheduling: Scheduling = DEFAULT_SCHEDULING,
         membership: Membership | None = None,
+        secrets: SecretFiles | None = None,
     ) -> None:
         """If `dry` is set, effects are recorded but not applied. If `retention` is None, nothing is ever pruned.
 
@@ -79,7 +81,7 @@ class Manager:
             for driver in drivers
         )
         self.silence_detector = SilenceDetector(store, environment, self.reconciler.epoch)
-        self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES)
+        self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES, secrets)
         self._taken_over = False
 
     def take_over(self) -> None:

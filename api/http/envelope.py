@@ -36,6 +36,15 @@ ANNOTATION = re.compile(
 
 
 @dataclass(frozen=True)
+class AttachedSecret:
+    """The secret keys that were sent with a document. `unstored` holds the values that differ from the stored ones."""
+
+    name: str
+    digests: Mapping[str, str]
+    unstored: Mapping[str, str] = field(repr=False)
+
+
+@dataclass(frozen=True)
 class Submission:
     """A document with a valid envelope. `sent` holds any values that the client sent for server-managed fields."""
 
@@ -47,6 +56,7 @@ class Submission:
     uid: str | None = None
     resource_version: int | None = None
     sent: Mapping[str, Any] = field(default_factory=dict)
+    secret: AttachedSecret | None = None
 
     @property
     def owned_fields(self) -> Document:

@@ -136,6 +136,7 @@ class Server:
             retention=Retention(cadence.keep_changes, cadence.keep_days, cadence.upkeep_seconds),
             scheduling=scheduling,
             membership=cluster.membership if cluster else None,
+            secrets=self._secrets,
         )
         definition_settings = settings.definitions
         self._definitions = DefinitionHost(

@@ -11,6 +11,8 @@ import structlog
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, workflow_runs
+from rmctl.store.auth import secret_retention
+from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
@@ -40,7 +42,15 @@ class Retention:
 class Housekeeping:
     """The background task that enforces retention. Work left unfinished at shutdown resumes after the next start."""
 
-    def __init__(self, store: Store, environment: Environment, policy: Retention, chores: Sequence[Chore]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        environment: Environment,
+        policy: Retention,
+        chores: Sequence[Chore],
+        secrets: SecretFiles | None = None,
+    ) -> None:
+        self._secrets = secrets
         self._chores = chores
         self._store = store
         self._environment = environment
@@ -104,6 +114,9 @@ class Housekeeping:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
         while self._writer.write(partial(generations.drop_deleted, limit=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
             pass
+        if self._secrets is not None:
+            for project, name, key in secret_retention.collect_garbage(self._secrets, self._writer.write):
+                log.info("deleted an unused secret key", project=project, secret=name, key=key)
         self._writer.write(retention.record_sweep)
         deleted = {"effects": len(effects), "events": len(events), "credentials": credentials}
         log.debug("swept", orphans=len(orphans), runs=runs, **deleted)

@@ -21,6 +21,8 @@ PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700
 DIGEST_LENGTH = 12
 INDEX_PREFIX = "secret/"
+MANAGED_PREFIX = "managed-secret/"
+"""Marks the keys that an apply has set. Later applies may overwrite them, and they are deleted once they are unused."""
 SEALING_KEY = "sealing-key"
 """The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
 
@@ -148,6 +150,36 @@ def any_sealed(tx: Tx) -> bool:
 
 def contains(tx: Tx, project: str, name: str, key: str) -> bool:
     return meta.find(tx, _index_name(project, name, key)) is not None
+
+
+def find_digest(tx: Tx, project: str, name: str, key: str) -> str | None:
+    entry = meta.find(tx, _index_name(project, name, key))
+    return None if entry is None else str(entry["digest"])
+
+
+def mark_managed(tx: Tx, project: str, name: str, key: str) -> None:
+    meta.put(tx, _managed_name(project, name, key), tx.now)
+
+
+def unmark_managed(tx: Tx, project: str, name: str, key: str) -> None:
+    meta.remove(tx, _managed_name(project, name, key))
+
+
+def is_managed(tx: Tx, project: str, name: str, key: str) -> bool:
+    return meta.find(tx, _managed_name(project, name, key)) is not None
+
+
+def list_managed(tx: Tx) -> dict[tuple[str, str, str], float]:
+    """Return when each managed key was last set, by (project, secret, key)."""
+    managed = {}
+    for entry, at in meta.list_by_prefix(tx, MANAGED_PREFIX).items():
+        _, project, name, key = entry.split("/", 3)
+        managed[project, name, key] = float(at)
+    return managed
+
+
+def _managed_name(project: str, name: str, key: str) -> str:
+    return f"{MANAGED_PREFIX}{project}/{name}/{key}"
 
 
 def _index_name(project: str, name: str, key: str) -> str:

@@ -5,7 +5,6 @@ Values are write-only.
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from starlette.requests import Request
@@ -16,9 +15,9 @@ from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
+from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import label_problem
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
@@ -26,8 +25,6 @@ from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 
-KEY = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9_])?", re.ASCII)
-MAX_VALUE_BYTES = 64 * 1024
 MAX_NAMED_JOBS = 5
 BASE = f"{ROOT}/namespaces/{{project}}/secrets"
 
@@ -67,6 +64,7 @@ class SecretRoutes(RouteGroup):
         def write(tx: Tx) -> Document:
             existed = secrets.contains(tx, project, name, key)
             secrets.put(tx, project, name, key, digest)
+            secrets.unmark_managed(tx, project, name, key)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
             outcome = "configured" if existed else "created"
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
@@ -109,13 +107,7 @@ def _read_path(request: Request) -> tuple[str, str, str | None]:
     """Return (project, secret, key) from the path. Raises a problem if a name is invalid."""
     project = project_of(request) or DEFAULT_PROJECT
     name, key = request.path_params["name"], request.path_params.get("key")
-    errors = []
-    problem = label_problem(name)
-    if problem:
-        errors.append(FieldError("name", problem))
-    if key is not None and not KEY.fullmatch(key):
-        errors.append(FieldError("key", f"must match {KEY.pattern}"))
-    if errors:
+    if errors := name_errors(name, key):
         raise invalid(errors)
     return project, name, key
 
@@ -125,13 +117,8 @@ def read_value(body: Any) -> str:
     value = body.get("value") if isinstance(body, dict) else None
     if not isinstance(value, str) or set(body) != {"value"}:
         raise bad_request('expected {"value": STRING}')
-    if not value:
-        raise invalid([FieldError("value", "must not be empty")])
-    if "\0" in value:
-        raise invalid([FieldError("value", "must not contain a null character")])
-    size = len(value.encode())
-    if size > MAX_VALUE_BYTES:
-        raise invalid([FieldError("value", f"is {size} bytes; the limit is {MAX_VALUE_BYTES}")])
+    if problem := value_problem(value):
+        raise invalid([FieldError("value", problem)])
     return value
 
 

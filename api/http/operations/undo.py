@@ -19,6 +19,7 @@ from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflic
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, limits, resource_list, writes
 from rmctl.api.http.resources.admission import copy_fleet, preview_admission
+from rmctl.api.http.resources.attached_secrets import warn_of_newer_values
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.planning import plan_document
 from rmctl.api.http.resources.references import References, warn_of_empty_volumes
@@ -268,7 +269,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         audit.record_write(tx, caller, resource, written.outcome, repeats=target.number)
         message = f"generation {resource.generation} restores generation {target.number} ({printable(caller.name)})"
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
-    return written
+    return written.with_warnings(warn_of_newer_values(tx, resource))
 
 
 def _restore(

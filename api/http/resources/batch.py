@@ -12,12 +12,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, projects, queries
+from rmctl.api.http import audit, envelope, messages, projects, queries, roles
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import limits, writes
+from rmctl.api.http.resources import attached_secrets, limits, writes
 from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.references import References
@@ -31,6 +31,8 @@ from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.resources.wire import to_wire
+from rmctl.store.auth import secrets
+from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
 from rmctl.store.replay import Replay
@@ -38,7 +40,8 @@ from rmctl.store.specs.generations import OPERATIONS
 
 T = TypeVar("T")
 MAX_DOCUMENTS = 5000
-KEYS = ("documents", "fieldManager", "force", "dryRun", "project", "undoOnFailure")
+KEYS = ("documents", "fieldManager", "force", "dryRun", "project", "undoOnFailure", "secrets")
+SET_SECRETS = roles.permission_for(f"{roles.SECRETS}/{{name}}/{{key}}", "PUT")
 DocumentProblems = list[tuple[int, Problem]]
 
 
@@ -56,10 +59,12 @@ class BatchRoutes(RouteGroup):
 
     async def post(self, request: Request) -> Response:
         wants_admission = queries.flag(request.query_params, "admission")
-        options, submissions, rehearse = await read_request(request, planned=wants_admission)
+        options, submissions, rehearse = await read_request(request, self._services.secrets, planned=wants_admission)
         caller = messages.caller(request)
         if wants_admission and not options.dry_run:
             raise bad_request("admission: requires dryRun; or use `POST /apis/rmctl/v1/plan`, which is read-only")
+        if not options.dry_run:
+            await self._store_secret_values(submissions, options)
         replay = new_replay() if rehearse and not options.dry_run else None
 
         # `Threads.write` passes this function to a worker thread, where the store's writer calls it inside a
@@ -87,6 +92,18 @@ class BatchRoutes(RouteGroup):
         respond = partial(_response, written, preview, pause_notices, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
+    async def _store_secret_values(self, submissions: Sequence[Submission], options: WriteOptions) -> None:
+        """Store the changed values, unless the batch is invalid. They cannot be part of its transaction.
+
+        The keys are marked first, so that housekeeping deletes the values if the batch is never stored.
+        """
+        files, values = self._services.secrets, attached_secrets.list_unstored(submissions)
+        if files is None or not values:
+            return
+        await self._threads.write(lambda tx: apply(tx, submissions, options, self._services.criteria), dry_run=True)
+        await self._threads.write(lambda tx: [secrets.mark_managed(tx, *key) for key in values])
+        await self._threads.run_writing(lambda: [files.put(*key, value) for key, value in values.items()])
+
 
 def new_replay() -> Replay[writes.WriteResult]:
     return Replay(lambda written, resource: changed(written, resource=resource))
@@ -110,18 +127,29 @@ def _response(
     return messages.json_response(body, warnings=warnings)
 
 
-async def read_request(request: Request, *, planned: bool) -> Batch:
+async def read_request(request: Request, files: SecretFiles | None, *, planned: bool) -> Batch:
     """Parse the batch in a request, and check the caller's access and the size limits. Raises Problem."""
     defaults, media = write_options(request), messages.document_media(request)
 
-    def read(data: bytes) -> Batch:
-        options, documents, project = read_batch(messages.load(data, media), defaults)
+    def read(data: bytes) -> tuple[Batch, Any]:
+        body = messages.load(data, media)
+        options, documents, project = read_batch(body, defaults)
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
-        return Batch(options, submissions, limits.needs_prevalidation(specs, limits.check(specs, planned=planned)))
+        prevalidate = limits.needs_prevalidation(specs, limits.check(specs, planned=planned))
+        return Batch(options, submissions, prevalidate), body.get("secrets")
 
-    return await messages.parse_with(read, await messages.body(request))
+    batch, entries = await messages.parse_with(read, await messages.body(request))
+    if entries is None:
+        return batch
+    if not roles.allows(caller := messages.caller(request), SET_SECRETS):  # a plan would confirm a guessed value
+        raise roles.denied(caller, SET_SECRETS)
+    if files is None:
+        raise bad_request("secrets: this server has no secret store")
+    return batch._replace(
+        submissions=await asyncio.to_thread(attached_secrets.attach, entries, batch.submissions, files)
+    )
 
 
 def prefix_warning(ref: Ref, warning: str) -> str:
@@ -194,7 +222,8 @@ def apply(
     Raises a single Problem that combines the errors of all documents. If custom kind definitions must be evaluated
     first, raises a single Unresolved whose callback evaluates all of them.
     """
-    lookups = References(tx, {submission.ref: submission.spec for submission in submissions}, criteria=criteria)
+    specs = {submission.ref: submission.spec for submission in submissions}
+    lookups = References(tx, specs, criteria=criteria, secret_keys=attached_secrets.list_keys(submissions))
 
     def write(submission: Submission) -> writes.WriteResult:
         written = writes.apply(tx, submission, options, lookups, yielding=True)
@@ -208,11 +237,16 @@ def apply(
             return write(submission)
         return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
 
+    def write_with_secret(submission: Submission) -> writes.WriteResult:
+        secret = attached_secrets.record(tx, submission, force=options.force, audited=audited)
+        written = write_or_replay(submission)
+        return written if secret is None else changed(written, secret=secret)
+
     if replay is not None:
         refs = [submission.ref for submission in submissions]
         namesakes = [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]  # admission looks them up
         replay.begin(tx, [*refs, *namesakes])
-    return write_all((submission.ref, partial(write_or_replay, submission)) for submission in submissions)
+    return write_all((submission.ref, partial(write_with_secret, submission)) for submission in submissions)
 
 
 def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
@@ -257,6 +291,8 @@ def result_document(written: writes.WriteResult) -> Document:
         result["ends"] = [running.to_document() for running in written.interrupted.ends]
     if written.interrupted.deletes:
         result["deletes"] = [job.to_document() for job in written.interrupted.deletes]
+    if written.secret is not None:
+        result["secret"] = written.secret.to_document()
     if written.changes:
         result["changes"] = [change.model_dump(mode="json", by_alias=True) for change in written.changes]
     if written.outcome == "configured" and written.spec_changed:

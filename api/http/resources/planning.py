@@ -75,7 +75,7 @@ class PlanRoutes(RouteGroup):
         Jobs that would stop or restart release their capacity first. The documents are then placed in order, each
         allocating its capacity before the next is placed.
         """
-        options, submissions, _ = await batch.read_request(request, planned=True)
+        options, submissions, _ = await batch.read_request(request, self._services.secrets, planned=True)
         options = replace(options, dry_run=True)
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
 

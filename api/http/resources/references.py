@@ -34,10 +34,19 @@ RUNNING_PHASES = ("starting", "running")
 class References:
     """Resolves a spec's references, first against the current batch and then against the store.
 
-    `criteria` lists the criterion IDs that a pool's ranking may use.
+    `criteria` lists the criterion IDs that a pool's ranking may use. `secret_keys` holds the (project, secret, key)
+    of each value that the batch sets.
     """
 
-    def __init__(self, tx: Tx, batch: Mapping[Ref, Document] | None = None, *, criteria: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        tx: Tx,
+        batch: Mapping[Ref, Document] | None = None,
+        *,
+        criteria: Collection[str] = (),
+        secret_keys: Collection[tuple[str, str, str]] = (),
+    ) -> None:
+        self._secret_keys = secret_keys
         self._tx = tx
         self._criteria = criteria
         self._batch = batch or {}
@@ -60,7 +69,7 @@ class References:
         return self._spec(Ref("bundle", name, project))
 
     def secret(self, project: str, name: str, key: str) -> bool:
-        return secrets.contains(self._tx, project, name, key)
+        return (project, name, key) in self._secret_keys or secrets.contains(self._tx, project, name, key)
 
     def blob(self, project: str, digest: str) -> bool:
         return blobs.find(self._tx, project, digest) is not None

@@ -22,6 +22,7 @@ from rmctl.api.http.problems import (
 )
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import deletions, field_ownership, migrations, rules
+from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.blob_references import missing_blobs
 from rmctl.api.http.resources.references import (
     UNINTERRUPTED,
@@ -77,6 +78,7 @@ class WriteResult:
     """For a spare pool, the fields that changed."""
     spec_changed: bool = True
     """Whether the write created a new generation."""
+    secret: SecretChange | None = None
 
     def with_warnings(self, warnings: Iterable[str]) -> WriteResult:
         return replace_with(self, warnings=(*self.warnings, *warnings))

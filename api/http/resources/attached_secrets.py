@@ -1,0 +1,145 @@
+"""Secret values that are sent with a batch's documents, so that a spec and its secrets are applied together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from rmctl.api.http import audit
+from rmctl.api.http.envelope import AttachedSecret, Submission, printable
+from rmctl.api.http.problems import bad_request, conflict, invalid
+from rmctl.api.http.secret_validation import name_errors, value_problem
+from rmctl.api.http.services import Caller
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.messages import abridged
+from rmctl.resources.secret_references import secret_references
+from rmctl.resources.validation import FieldError
+from rmctl.store.auth import secrets
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+
+FIELDS = {"document", "name", "values"}
+EXPECTED = 'expected a list of {"document": INDEX, "name": STRING, "values": {KEY: STRING}}'
+MAX_NAMED_KEYS = 5
+
+
+class SecretChange(NamedTuple):
+    """The keys that an apply sets in a secret. Keys that already have the value are not listed."""
+
+    name: str
+    keys: tuple[str, ...]
+
+    def to_document(self) -> Document:
+        return {"name": self.name, "set": list(self.keys)}
+
+
+def attach(entries: Any, submissions: Sequence[Submission], files: SecretFiles) -> list[Submission]:
+    """Attach a request's `secrets` to their documents, and set the `revision` of each reference to them.
+
+    Blocks while reading the stored values. Raises Problem, without quoting a value.
+    """
+    if not isinstance(entries, list) or not all(map(_is_entry, entries)):
+        raise bad_request(f"secrets: {EXPECTED}")
+    attached, seen = list(submissions), set[tuple[str, str]]()
+    for position, entry in enumerate(entries):
+        index, name, values = entry["document"], entry["name"], entry["values"]
+        if not 0 <= index < len(attached) or attached[index].secret is not None or not attached[index].ref.project:
+            expected = "the index of a document that is in a project and has no other secret"
+            raise bad_request(f"secrets[{position}].document: expected {expected}, got {index}")
+        submission = attached[index]
+        project = submission.ref.project
+        if errors := list(_errors(f"secrets[{position}]", name, values)):
+            raise invalid(errors)
+        if (project, name) in seen:
+            raise bad_request(f'secrets[{position}].name: secret "{name}" is listed twice')
+        seen.add((project, name))
+        digests = {key: files.digest(value) for key, value in values.items()}
+        unstored = {key: value for key, value in values.items() if files.value(project, name, key) != value}
+        for reference in secret_references(submission.spec):
+            if reference["secret"] == name and reference["key"] in digests:
+                reference["revision"] = digests[reference["key"]]
+        attached[index] = replace(submission, secret=AttachedSecret(name, digests, unstored))
+    return attached
+
+
+def _is_entry(entry: Any) -> bool:
+    return (
+        isinstance(entry, dict)
+        and set(entry) == FIELDS
+        and type(entry["document"]) is int
+        and isinstance(entry["name"], str)
+        and isinstance(entry["values"], dict)
+        and all(isinstance(value, str) for value in entry["values"].values())
+    )
+
+
+def _errors(path: str, name: str, values: dict[str, str]) -> Iterator[FieldError]:
+    yield from (FieldError(f"{path}.name", error.message) for error in name_errors(name, None))
+    for key, value in values.items():
+        problems = [error.message for error in name_errors(name, key) if error.path == "key"]
+        for problem in filter(None, [*problems, value_problem(value)]):
+            yield FieldError(f"{path}.values.{printable(key)}", problem)
+
+
+def list_keys(submissions: Sequence[Submission]) -> set[tuple[str, str, str]]:
+    """Return the (project, secret, key) of every attached value."""
+    return {
+        (submission.ref.project, submission.secret.name, key)
+        for submission in submissions
+        if submission.secret is not None
+        for key in submission.secret.digests
+    }
+
+
+def list_unstored(submissions: Sequence[Submission]) -> dict[tuple[str, str, str], str]:
+    """Return the attached values that differ from the stored ones, by (project, secret, key)."""
+    return {
+        (submission.ref.project, submission.secret.name, key): value
+        for submission in submissions
+        if submission.secret is not None
+        for key, value in submission.secret.unstored.items()
+    }
+
+
+def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | None) -> SecretChange | None:
+    """Add a document's new and changed keys to the secret index. Returns None if there are none.
+
+    Raises a conflict if that would overwrite a value from `rmctl secret set`, unless `force` is true.
+    """
+    secret, project = submission.secret, submission.ref.project
+    if secret is None:
+        return None
+    indexed = {key: secrets.find_digest(tx, project, secret.name, key) for key in secret.digests}
+    changed = [key for key, digest in secret.digests.items() if indexed[key] != digest or key in secret.unstored]
+    manual = [
+        key
+        for key in changed
+        if indexed[key] not in (None, secret.digests[key]) and not secrets.is_managed(tx, project, secret.name, key)
+    ]
+    if manual and not force:
+        keys = abridged(manual, MAX_NAMED_KEYS)
+        message = f"secret {secret.name} has a different value for {keys}, which was set with `rmctl secret set`"
+        raise conflict(submission.ref, message, hint="use --force-conflicts to overwrite it")
+    for key in changed:
+        secrets.mark_managed(tx, project, secret.name, key)
+        secrets.put(tx, project, secret.name, key, secret.digests[key])
+        if audited is not None:
+            audit.record_server_action(tx, f"set secret {project}/{secret.name} {key}", by=audited.name)
+    return SecretChange(secret.name, tuple(changed)) if changed else None
+
+
+def warn_of_newer_values(tx: Tx, restored: AnyResource) -> list[str]:
+    """Warn about the managed keys that have changed since a spec was applied, because an undo cannot revert them."""
+    project, newer = restored.ref.project, dict[str, dict[str, None]]()
+    for reference in secret_references(restored.document):
+        name, key, revision = reference["secret"], reference["key"], reference.get("revision")
+        is_pinned = revision is not None and secrets.is_managed(tx, project, name, key)
+        if is_pinned and secrets.find_digest(tx, project, name, key) != revision:
+            newer.setdefault(name, {})[key] = None
+    return [
+        f"undo does not revert secret values: secret {name} keeps the newer value of "
+        f"{abridged(list(keys), MAX_NAMED_KEYS)}; to revert it, apply the compose file with the earlier value"
+        for name, keys in newer.items()
+    ]

@@ -1,0 +1,149 @@
+"""Secret values that are sent with a batch: revisions, ownership, undo and retention."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import undo
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.resources import attached_secrets, batch
+from rmctl.api.http.resources.writes import WriteResult
+from rmctl.api.http.services import Caller
+from rmctl.controllers.registry import WATCHES
+from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.auth import secret_retention, secrets
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.specs import generations
+from rmctl.store.store import Store
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.fake_environment import FakeClock
+
+ANA = Caller("ana")
+NAME = "shop-compose"
+SHOP = Ref("bundle", "shop", "default")
+
+
+class Server:
+    """The store and secret files, with the steps of the batch route."""
+
+    def __init__(self, store: Store, clock: FakeClock, files: SecretFiles) -> None:
+        self.store, self.clock, self.files = store, clock, files
+
+    def apply(self, values: dict[str, str], *, project: str = "default", force: bool = False) -> WriteResult:
+        variables = {key: {"secret": NAME, "key": key} for key in values}
+        metadata = {"name": "shop", "project": project}
+        spec = a_bundle(a_job_entry(secretEnv=variables))
+        document = read({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": metadata, "spec": spec})
+        submissions = attached_secrets.attach([{"document": 0, "name": NAME, "values": values}], [document], self.files)
+        options = WriteOptions("rmctl", force=force)
+        (written,) = self.store.write(lambda tx: batch.apply(tx, submissions, options, audited=ANA))
+        for key, value in attached_secrets.list_unstored(submissions).items():
+            self.files.put(*key, value)
+        return written
+
+    def set_by_hand(self, key: str, value: str) -> None:
+        digest = self.files.put("default", NAME, key, value)
+        self.store.write(lambda tx: secrets.put(tx, "default", NAME, key, digest))
+
+    def keys_after(self, seconds: float) -> tuple[str, ...]:
+        """Run the daily sweep after this long, and return the default project's remaining keys."""
+        self.clock.time += seconds
+        Housekeeping(self.store, self.clock, Retention(), (), self.files).sweep()
+        with self.store.read() as tx:
+            assert tuple(entry.key for entry in secrets.list_all(tx, "default")) == self.files.keys("default", NAME)
+        return self.files.keys("default", NAME)
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    clock = FakeClock()
+    with closing(Store.open(tmp_path, clock, WATCHES)) as store:
+        store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
+        yield Server(store, clock, SecretFiles(tmp_path / "secrets", lambda: "key"))
+
+
+def test_only_changed_keys_are_set_and_each_reference_gets_its_revision(server: Server) -> None:
+    assert server.apply({"A": "one", "B": "two"}).secret == (NAME, ("A", "B"))
+    repeated = server.apply({"A": "one", "B": "two"})
+    assert (repeated.outcome, repeated.secret) == ("unchanged", None)
+    written = server.apply({"A": "one", "B": "three"})
+    assert written.secret == (NAME, ("B",))
+    revisions = {name: variable.revision for name, variable in written.resource.spec.jobs[0].secret_env.items()}
+    assert revisions == {"A": server.files.digest("one"), "B": server.files.digest("three")}
+
+
+@pytest.mark.parametrize(("value", "outcome"), [("new", "configured"), ("old", "unchanged")])
+def test_an_apply_that_stored_only_its_value_is_completed_or_reverted(server: Server, value: str, outcome: str) -> None:
+    server.apply({"A": "old"})
+    server.files.put("default", NAME, "A", "new")
+    written = server.apply({"A": value})
+    assert (written.outcome, written.secret) == (outcome, (NAME, ("A",)))
+    assert server.files.value("default", NAME, "A") == value
+
+
+def test_a_key_that_was_set_by_hand_is_overwritten_only_by_force(server: Server) -> None:
+    server.set_by_hand("A", "mine")
+    assert server.apply({"A": "mine"}).secret is None
+    with pytest.raises(Problem, match="has a different value for A, which was set with `rmctl secret set`"):
+        server.apply({"A": "theirs"})
+    assert server.apply({"A": "theirs"}, force=True).secret == (NAME, ("A",))
+
+
+def test_undo_warns_that_it_does_not_revert_a_value(server: Server) -> None:
+    server.apply({"A": "old", "B": "same"})
+    server.apply({"A": "new", "B": "same"})
+    request = undo.UndoRequest(SHOP, 1, None)
+    ((_, written),) = server.store.write(lambda tx: undo.undo_all(tx, [request], WriteOptions("rmctl"), ANA))
+    assert [warning.partition(";")[0] for warning in written.warnings] == [
+        "undo does not revert secret values: secret shop-compose keeps the newer value of A"
+    ]
+
+
+def test_a_key_is_deleted_once_undo_can_no_longer_need_it(server: Server) -> None:
+    hours = 2 * secret_retention.RETENTION_SECONDS
+    server.set_by_hand("MINE", "mine")
+    server.apply({"OLD": "old"}, project="other")
+    server.apply({"OLD": "old", "A": "0"})
+    server.apply({"A": "1"})
+    assert server.keys_after(hours) == ("A", "MINE", "OLD")
+    for number in range(generations.RETAINED_GENERATIONS):
+        server.apply({"A": f"value {number}"})
+    assert server.keys_after(hours) == ("A", "MINE")
+    server.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SHOP)))
+    assert server.keys_after(hours) == ("A", "MINE")
+    assert server.keys_after(generations.DELETED_RETENTION_SECONDS) == ("MINE",)
+    assert server.files.keys("other", NAME) == ("OLD",)
+
+
+def test_the_value_of_an_apply_that_was_never_stored_is_deleted_after_an_hour(server: Server) -> None:
+    server.store.write(lambda tx: secrets.mark_managed(tx, "default", NAME, "A"))
+    server.files.put("default", NAME, "A", "orphan")
+    assert secret_retention.collect_garbage(server.files, server.store.write) == []
+    assert server.keys_after(secret_retention.RETENTION_SECONDS + 1) == ()
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ({"values": {"A": 7}}, "secrets: expected a list of"),
+        ({"document": 1}, "secrets[0].document: expected the index of a document"),
+        ({"name": "No"}, "secrets[0].name: expected lower-case letters"),
+        ({"values": {"a/b": "hunter2"}}, "secrets[0].values.a/b: must match"),
+        ({"values": {"A": "hunter2\0"}}, "secrets[0].values.A: must not contain a null character"),
+    ],
+)
+def test_an_invalid_entry_is_rejected_without_its_value(server: Server, entry: dict[str, Any], message: str) -> None:
+    document = read({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": a_bundle()})
+    with pytest.raises(Problem) as raised:
+        attached_secrets.attach([{"document": 0, "name": NAME, "values": {}} | entry], [document], server.files)
+    assert raised.value.message.startswith(message)
+    assert "hunter2" not in str(raised.value.status())
