@@ -9,10 +9,12 @@ from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey, Goal
+from rmctl.resources.kinds.job_entry import member_name
+from rmctl.resources.kinds.job_references import reference_of
 from rmctl.resources.kinds.template import Template
-from rmctl.resources.labels import HAS_DEPENDENCIES, after_label
+from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS, after_label, uses_label
 from rmctl.resources.names import ROLES, JobKey, Ref
 
 State = Literal["met", "waiting", "missing", "failed"]
@@ -40,6 +42,8 @@ class Dependency(NamedTuple):
     """The job that has failed or has not reached the goal. Otherwise its bundle."""
     obstacle: str = ""
     """Why waiting alone may not be enough."""
+    is_broken: bool = False
+    """True if the job cannot start until its bundle is repaired."""
 
     def describe(self) -> str:
         """Complete the phrase "is waiting for …"."""
@@ -68,10 +72,10 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
     unmet = list(_unmet(keys, goal, bundle, reader))
     if not unmet:
         return Dependency(name, goal, "met", bundle.ref)
-    other, progress = next((pair for pair in unmet if pair[1] == "dropped"), unmet[0])
+    other, progress = min(unmet, key=lambda pair: (pair[1] != "dropped", pair[1] != "broken"))
     obstacle = f"{other.display_name} {OBSTACLES[progress]}" if progress in OBSTACLES else ""
     state: State = "failed" if progress == "dropped" else "waiting"
-    return Dependency(name, goal, state, Ref("job", other.wire, job.project), obstacle)
+    return Dependency(name, goal, state, Ref("job", other.wire, job.project), obstacle, is_broken=progress == "broken")
 
 
 def find_blocking(dependencies: Sequence[Dependency]) -> Dependency | None:
@@ -120,6 +124,17 @@ def awaits_dependencies(job: Job) -> bool:
         return False
     is_new = job.status.run_fingerprint != run_fingerprint(job.spec)
     return is_new or not (job.status.dependencies_met or job.status.verdict)
+
+
+def is_address_used_elsewhere(reader: Reader, project: str, spec: JobSpec) -> bool:
+    """Return True if another bundle refers to the job's address or, for a gang, to the address of any member."""
+    if spec.tasks is not None or not reader.by_label(Job, USES_OTHERS, "true"):  # cached, and usually empty
+        return False
+    names = {spec.job_name, spec.entry, *(member_name(spec.entry, n + 1) for n in range(spec.gang_size or 0))}
+    users = {job.spec.bundle for job in reader.by_label(Job, uses_label(spec.bundle), "true", project)} - {spec.bundle}
+    bundles = filter(None, (reader.by_name(Bundle, name, project) for name in sorted(users)))
+    references = (reference_of(key) for bundle in bundles for key in bundle.status.uses)
+    return any(reference.bundle == spec.bundle and reference.job in names for reference in references)
 
 
 def list_dependents(reader: Reader, project: str, bundle: str) -> Sequence[Job]:

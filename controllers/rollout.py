@@ -60,6 +60,8 @@ class Member:
     """The reason why the job is not ready."""
     gated: bool = False
     """True if the job is `busy` because it is waiting for its `after` dependencies rather than for a permit."""
+    splits_gang: bool = False
+    """True if the job's gang has gained or lost a member, so it cannot run again until all members have the version."""
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,7 @@ def next_batch(
     rollout = _Rollout.resume(members, version, policy, previous, now)
     halt = rollout.find_halt()
     release = [] if halt is not None else [member.name for member in rollout.choose()]
+    release = release or [member.name for member in rollout.outdated() if member.splits_gang]
     return rollout.after_release(release).batch(tuple(release), halt)
 
 

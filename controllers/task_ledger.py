@@ -127,6 +127,10 @@ class TaskLedger:
             self._rows += [row._replace(state="retried"), TaskRow(row.task, row.attempt + 1, 0, "pending")]
         self.counts = self.counts._replace(failed=self.counts.failed - len(failed))
 
+    def is_last_retry(self, row: TaskRow) -> bool:
+        """Return True if a pending attempt follows a failure, and no retry is left after it."""
+        return row.node is not None and row.failures >= self._retries
+
     def _finish(self, slot: Slot, attempt: Attempt, result: TaskResult) -> TaskState:
         if result.returned:
             self._rows.append(TaskRow(*attempt, "pending"))
@@ -141,7 +145,8 @@ class TaskLedger:
             row = TaskRow(*row[:-4], result.started_at, result.ran_seconds, result.log_begin, result.log_end)
         self._rows.append(row)
         if state == "retried":
-            self._rows.append(TaskRow(attempt.task, attempt.attempt + 1, failures, "pending"))
+            failed_on = slot.node if self._uses_retry(cause) else None
+            self._rows.append(TaskRow(attempt.task, attempt.attempt + 1, failures, "pending", node=failed_on))
         return state
 
     def _uses_retry(self, cause: ExitCause) -> bool:

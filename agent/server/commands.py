@@ -37,7 +37,8 @@ from rmctl.agent.start_request import (
     from_wire,
 )
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.records.effect import STOPPED_FIRST, UNSUPPORTED
+from rmctl.resources.records.blobs import BLOB_DIGEST
+from rmctl.resources.records.effect import INVALID_SPEC, STOPPED_FIRST, UNSUPPORTED
 
 log = structlog.get_logger()
 STARTS = ("start", "start_prepared")
@@ -79,7 +80,7 @@ class CommandExecutor:
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
-            return _result(command.effect_id, self._images.pull(_image_request(command)))
+            return _result(command.effect_id, await self._pull(command))
         if command.WhichOneof("action") == "read_output":
             return await to_thread.run_sync(self._read_output, command)
         if not self._in_flight:
@@ -180,6 +181,14 @@ class CommandExecutor:
                 return await self._supervisor.forget(directory.project, directory.job, directory.job_uid)
             case other:
                 return _unsupported(other or "(unknown type)")
+
+    async def _pull(self, command: wire.Command) -> Outcome:
+        pull = command.pull
+        if not all(BLOB_DIGEST.fullmatch(file.blob) for file in pull.files):
+            return Rejected(INVALID_SPEC, "files: expected a digest such as sha256:… in each file")
+        if (download := await self._supervisor.blobs.ensure(pull.project, files_from_wire(pull.files))) is not None:
+            return download
+        return self._images.pull(_image_request(command)) if pull.image or not pull.files else Applied()
 
     async def _exec(self, command: wire.Command) -> wire.Result:
         instance = self._supervisor.find(command.exec.instance_id)

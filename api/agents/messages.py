@@ -288,8 +288,9 @@ def command_to_wire(command: Command) -> wire.Command:
         case WriteFiles(instance=instance, files=files, signal=signal):
             write_files = wire.WriteFiles(instance_id=instance, files=map(_file, files), signal=signal)
             message.write_files.CopyFrom(write_files)
-        case PullImage(image=image, login=login, always=always):
-            message.pull.CopyFrom(wire.Pull(image=image, login=login, always=always))
+        case PullImage(image=image, login=login, always=always, files=files, project=project):
+            pull = wire.Pull(image=image, login=login, always=always, files=map(_file, files), project=project)
+            message.pull.CopyFrom(pull)
         case ReadOutput():
             message.read_output.CopyFrom(_read_output(command))
         case Handover(instance=instance, message=action, move=move, payload=payload):

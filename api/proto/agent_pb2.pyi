@@ -2014,21 +2014,31 @@ class Pull(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
     ALWAYS_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    PROJECT_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     login: _builtins.str
     """As in Container."""
     always: _builtins.bool
     """Check the registry even if the image is already present."""
+    project: _builtins.str
+    """The project that the blobs belong to."""
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___File]:
+        """Files whose blobs are downloaded too, before the image. `image` may then be empty. Requires the driver `batch`."""
+
     def __init__(
         self,
         *,
         image: _builtins.str = ...,
         login: _builtins.str = ...,
         always: _builtins.bool = ...,
+        files: _abc.Iterable[Global___File] | None = ...,
+        project: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always", b"always", "image", b"image", "login", b"login"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always", b"always", "files", b"files", "image", b"image", "login", b"login", "project", b"project"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rmctl.controllers.dependencies import awaits_dependencies
+from rmctl.controllers.dependencies import awaits_dependencies, is_address_used_elsewhere
 from rmctl.controllers.expansion import ExpectedJob
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.holders import find_awaited, is_restarting
@@ -16,9 +16,10 @@ from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, member_name
 from rmctl.resources.names import ROLES, JobKey
 
 
-def ended_entries(bundle: Bundle, desired: ExpectedJob) -> set[EntryKey]:
+def ended_entries(reader: FleetReader, bundle: Bundle, desired: ExpectedJob) -> set[EntryKey]:
     """Return the entries that will have ended by the time the job is placed. Other bundles are not searched further."""
-    if not desired.spec.after or desired.spec.is_placed_early:
+    spec = desired.spec
+    if not spec.after or spec.is_placed_early or is_address_used_elsewhere(reader, bundle.project, spec):
         return set()
     after = {EntryKey(bundle.name, entry.job_name): entry.after for entry in bundle.spec.jobs}
     reached, ended = [EntryKey(bundle.name, desired.spec.entry)], set()

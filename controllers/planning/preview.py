@@ -176,11 +176,11 @@ def preview(
     reader = PlanReader(tx, fleet)
     change = read_change(reader, bundle)
     active = [desired for desired in change.expected if _active(change, desired)]
-    in_order = sorted(active, key=lambda desired: len(ended_entries(bundle, desired)))
+    in_order = sorted(active, key=lambda desired: len(ended_entries(reader, bundle, desired)))
     last = [desired for desired in in_order if desired.key.wire in change.held]
 
     def place(desired: ExpectedJob) -> Preview:
-        with planned.view.without(claims_of(ended_entries(bundle, desired), bundle.project, planned.view)):
+        with planned.view.without(claims_of(ended_entries(reader, bundle, desired), bundle.project, planned.view)):
             result = _preview_job(reader, bundle, desired, change, planned, traced=traced)
         return replace(result, waits_for=", ".join(describe_waits(reader, bundle, change, desired)))
 

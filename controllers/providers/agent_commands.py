@@ -8,13 +8,14 @@ PauseOutput, `payload` is a message from the new instance. In ApplyPosition, it 
 
 A WriteFiles request contains `instance`, `files` in the same form as the job spec, and the `signal` name.
 
-A PullImage request contains `image`. For a job, it also has `project`, `login` (a secret and key) and `always`.
+A PullImage request contains `image`. For a job, it also has `project`, `login` (a secret and key), `always`,
+and the `files` that have a blob.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import MISSING, dataclass, field, fields, replace
 from signal import Signals
 from typing import Literal
 
@@ -229,7 +230,7 @@ class WriteFiles:
 
 @dataclass(frozen=True)
 class PullImage:
-    """Pull an image in the background, unless the node already has it."""
+    """Pull an image and download blobs in the background, unless the node already has them."""
 
     effect: str
     fingerprint: str
@@ -238,6 +239,9 @@ class PullImage:
     """USER:PASSWORD for the image's registry, as in StartJob."""
     always: bool = False
     """Contact the registry even if the node already has the image."""
+    files: tuple[File, ...] = ()
+    """The files that have a blob. If there are any, `image` may be empty."""
+    project: str = ""
 
 
 @dataclass(frozen=True)
@@ -317,7 +321,9 @@ def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteF
 
 def pull_command(effect: EffectRecord, login: str = "") -> PullImage:
     request = effect.request
-    return PullImage(effect.id, effect.fingerprint, request["image"], login, always=request.get("always", False))
+    command = PullImage(effect.id, effect.fingerprint, request["image"], login, always=request.get("always", False))
+    files = tuple(File(path, "", blob=file["blob"]) for path, file in request.get("files", {}).items())
+    return replace(command, files=files, project=request["project"]) if files else command
 
 
 def handover_command(effect: EffectRecord, message: Literal["pause", "apply", "resume"]) -> Handover:

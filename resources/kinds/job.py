@@ -580,6 +580,8 @@ class JobStatus(Status):
     """The job's progress within its gang's attempt."""
     dependencies_met: bool = False
     """Whether `spec.after` has been met for the current run. It is not checked again until the next run."""
+    dependencies_seen: tuple[str, ...] = ()
+    """While the job is waiting, the entries in `spec.after` that have existed. A missing one has been deleted."""
     plans: int = 0
     """The number of failed scheduling attempts since `waitingSince`."""
     decision: str | None = None

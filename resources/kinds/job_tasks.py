@@ -111,6 +111,10 @@ class TaskProgress(Frozen):
     """Tasks that are waiting for a slot, including those that will be retried."""
     slots: int = 0
     """The number of slots. Each holds the capacity for one task."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that have a slot."""
+    failing_nodes: tuple[str, ...] = ()
+    """The nodes that get no task's last retry, because tasks have failed there."""
     needs_slots: bool = False
     """Whether the array is waiting for capacity for more slots."""
     has_unresponsive_node: bool = False

@@ -21,6 +21,6 @@ CONDITION_NAMES = frozenset(
     Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
     CatalogDegraded LookupFailed NoMatchingTypes TasksFailed
     Complete TimeLimit DependencyFailed WaitingForJob GangFailed WaitingForGang WaitingForReservation
-    ProjectLimit Queued
+    DependencyBlocked ProjectLimit Queued
     """.split()
 )

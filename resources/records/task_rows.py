@@ -43,7 +43,10 @@ class Attempt(NamedTuple):
 
 
 class TaskRow(NamedTuple):
-    """An attempt, the slot that it was assigned to, and its result."""
+    """An attempt, the slot that it was assigned to, and its result.
+
+    The `node` of a pending retry is where the previous attempt failed.
+    """
 
     task: int
     attempt: int

@@ -271,7 +271,8 @@ class SimAgent:
                 self.environment.spawn(f"slots-{command.effect[-9:]}", lambda: self._command_slots(session, command))
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
-                self._results.append(Result(pull.effect, self.machine.images.pull(pull.image, always=pull.always)))
+                pulled = self.machine.images.pull(pull.image, always=pull.always) if pull.image else Applied("")
+                self._results.append(Result(pull.effect, pulled))
             case Handover() as step:
                 self.world.watcher.sent(step)
                 self.environment.spawn(f"step-{step.effect[-9:]}", lambda: self._hand_over(session, step))

@@ -110,10 +110,12 @@ class FinalChecks:
                 row: Any = None if stored is None else queue_row(tx, stored)
                 if stored is None or row is None or row.expires_at is not None or row.available_at < tx.now + 3:
                     continue
+                if _reason(stored) not in ("NoFit", "Queued"):
+                    continue
                 decision = self._decision(tx, server, stored)
                 if machines_of(decision):
                     continue  # no event signals that cloud capacity is back, so the job polls
-                if _reason(stored) in ("NoFit", "Queued") and _would_change(tx, stored, decision):
+                if _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
                     if now - since > ENQUEUE_TIMEOUT_SECONDS:
                         left = row.available_at - tx.now

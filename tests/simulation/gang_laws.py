@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from rmctl.controllers.kinds.job.instances import parse_id
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import Reserved
@@ -61,14 +60,10 @@ class GangLaws(Laws):
                     self.world.fail(f"{command.instance} starts while {other.facts.id} is running on {node.name}")
 
     def explains(self, job: Job) -> bool:
-        """A member may wait for another one that is stopped, unschedulable, queued, or held by a halted rollout."""
-        bundle = self.world.watcher.owners.get(job.owner or "")
-        is_halted = isinstance(bundle, Bundle) and bundle.status.rollout.halt is not None
+        """A member may wait for another one that is stopped, unschedulable or queued."""
         others = (other for other in self.world.watcher.jobs.values() if same_group(job, other))
         return _reason(job) == "WaitingForGang" and any(
-            _reason(other) in ("Dormant", "NoFit", "Queued")
-            or (is_halted and other.spec.gang_size != job.spec.gang_size)
-            for other in others
+            _reason(other) in ("Dormant", "NoFit", "Queued") for other in others
         )
 
     def leftovers(self, tx: Tx) -> Iterator[str]:

@@ -82,13 +82,22 @@ class RolloutLaws:
         version = version_of(job.spec)
         if version == version_of(before.spec):
             return
-        self._released_now.append(job)
+        if not self._is_gang_resized(before, job):
+            self._released_now.append(job)
         self._releases.pop(job.uid, None)
         self._first_released_at.setdefault(_group_version(job, version), self._world.scheduler.now)
         self._ready.discard(job.uid)
         if ready_instance(before) is not None and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
+
+    def _is_gang_resized(self, before: Job, job: Job) -> bool:
+        """A change of `count` ignores a halt. A gang that it has resized, or given a new job, is updated as a whole."""
+        others = (
+            other for other in self._world.watcher.jobs.values() if other.uid != job.uid and same_group(job, other)
+        )
+        has_new_member = job.spec.gang_size is not None and any(other.deleting for other in others)
+        return before.spec.gang_size != job.spec.gang_size or has_new_member
 
     def _created(self, job: Job) -> None:
         version = version_of(job.spec)
@@ -194,7 +203,7 @@ class RolloutLaws:
                 rollout.is_active
                 and owner.spec.update.ready_timeout_seconds is not None
                 and not _is_untried(owner, jobs)
-                and not any(map(is_waiting_for_job, jobs))  # DependencyLaws checks that the wait is justified
+                and not _awaits_only_dependencies(owner, jobs)
             ):
                 yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"
             if not rollout.is_active and self._world.mix is not None:
@@ -218,6 +227,13 @@ def _is_wanted(owner: Owner, job: Job) -> bool:
         return not job.deleting
     has_entry = any(job.spec.job_name in entry.members for entry in owner.spec.jobs)
     return has_entry and job.spec.index < owner.spec.replica_count
+
+
+def _awaits_only_dependencies(owner: Owner, jobs: list[Job]) -> bool:
+    """No job's timeout is running, and `after` holds one back. DependencyLaws checks that its wait is justified."""
+    awaited = {job.name: job.since for job in owner.status.rollout.awaited}
+    is_gated = any(job.name in awaited and is_waiting_for_job(job) for job in jobs)
+    return is_gated and all(since is None for since in awaited.values())
 
 
 def _is_untried(owner: Owner, jobs: list[Job]) -> bool:

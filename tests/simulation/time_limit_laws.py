@@ -3,18 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from rmctl.resources.kinds.job import Job
+from rmctl.controllers.kinds.job.instances import wanted
+from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.store.notifications import Reserved, ResourceWritten
 from tests.simulation.laws import Laws
 
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
 
 class TimeLimitLaws(Laws):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._statuses: dict[str, JobStatus] = {}
+
     def notified(self, note: object) -> None:
-        if isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job):
-            last, status = job.status.last_exit, job.status
-            if last is not None and last.cause == "timeLimit" and status.phase == "backoff" and status.owes_restart:
-                self.world.fail(f"{job.ref} is restarted after its time limit")
+        """The decision that records the desired instance's exit at its limit fails the job, or begins another run."""
+        if not (isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job)):
+            return
+        status, last = job.status, job.status.last_exit
+        before, self._statuses[job.uid] = self._statuses.get(job.uid), status
+        if before is None or last is None or last.cause != "timeLimit" or last == before.last_exit:
+            return
+        was_wanted = before.instance_id == wanted(job.uid, before) and last.attempt == before.attempt
+        is_same_run = status.run_generation == before.run_generation and job.spec.active and not job.deleting
+        if was_wanted and is_same_run and status.verdict is None:
+            self.world.fail(f"{job.ref} is restarted after its time limit")
 
     def committed(self, notes: Sequence[object]) -> None:
         """Jobs never overcommit a node, even after an allocation's estimated end."""

@@ -115,7 +115,7 @@ def is_selected(row: Any, labels: Selector, fields: Selector) -> bool:
         return False
     names = {"metadata.name": row.name, "metadata.namespace": row.project, "metadata.key": listing.key_of(row)}
     by_node = any(expression.key == NODE_FIELD for expression in fields.expressions)
-    return fields.matches({**names, NODE_FIELD: _node_of(json.loads(row.status))} if by_node else names)
+    return _matches(fields, names, json.loads(row.status)) if by_node else fields.matches(names)
 
 
 def is_document_selected(document: Document, labels: Selector, fields: Selector) -> bool:
@@ -123,18 +123,21 @@ def is_document_selected(document: Document, labels: Selector, fields: Selector)
     metadata = document.get("metadata") or {}
     name = metadata.get("name", "")
     key, project = metadata.get("key", name), metadata.get("namespace", "")
-    return labels.matches(metadata.get("labels") or {}) and fields.matches(
-        {
-            "metadata.name": name,
-            "metadata.namespace": project,
-            "metadata.key": key,
-            NODE_FIELD: _node_of(document.get("status")),
-        }
+    names = {"metadata.name": name, "metadata.namespace": project, "metadata.key": key}
+    return labels.matches(metadata.get("labels") or {}) and _matches(fields, names, document.get("status") or {})
+
+
+def _matches(fields: Selector, names: dict[str, str], status: Document) -> bool:
+    """An array is on each node that has one of its slots: `=` must hold for one of them, and `!=` for all."""
+    tasks = status.get("tasks")
+    slot_nodes = tasks.get("nodes") if isinstance(tasks, dict) else None
+    on = slot_nodes if slot_nodes and isinstance(slot_nodes, list) else [status.get("node") or ""]
+    return all(
+        (all if expression.operator == "NotIn" else any)(expression.holds(str(node)) for node in on)
+        if expression.key == NODE_FIELD
+        else expression.matches(names)
+        for expression in fields.expressions
     )
-
-
-def _node_of(status: Document | None) -> str:
-    return str((status or {}).get("node") or "")
 
 
 def check_revision(tx: Tx, revision: int | None, *, exact: bool) -> None:

@@ -88,7 +88,7 @@ def _document(row: TaskRow, spec: Tasks) -> Document:
         "index": row.task,
         "state": row.state,
         "attempt": row.attempt,
-        "node": row.node,
+        "node": None if row.state == "pending" else row.node,
         "startedAt": None if row.started_at is None else rfc3339(row.started_at),
         "ranSeconds": None if row.ran_seconds is None else round(row.ran_seconds, 3),
         "code": row.code,

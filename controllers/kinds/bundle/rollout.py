@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -58,6 +59,7 @@ def plan_rollout(
         _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), neighbours)
         for expected_job in expected
     ]
+    members = _with_split_gangs(members, desired, jobs)
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
     batch = next_batch(members, _version(expected), policy, bundle.status.rollout, now)
@@ -90,6 +92,19 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
     member = member_of(job, label, group, outdated=outdated, excused=excused)
     will_retry = job.status.history_generation < bundle.generation
     return changed(member, stuck="") if will_retry else member
+
+
+def _with_split_gangs(members: list[Member], desired: Mapping[str, JobSpec], jobs: Mapping[str, Job]) -> list[Member]:
+    """Mark the outdated members of resized gangs. Jobs are created and deleted even while a rollout is halted."""
+    sizes = Counter(member.group for member in members)
+    begun = {member.group for member in members if member.state != "outdated" and desired[member.name].gang_size}
+    return [
+        changed(member, splits_gang=True)
+        if member.state == "outdated"
+        and (member.group in begun or jobs[member.name].spec.gang_size not in (None, sizes[member.group]))
+        else member
+        for member in members
+    ]
 
 
 def _uses_disturbed_job(expected_job: ExpectedJob, neighbours: Peers) -> bool:

@@ -19,7 +19,7 @@ from rmctl.resources.records.progress import QUEUED
 
 STALLED_REASONS = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
-NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
+NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", "DependencyBlocked")
 """Reasons that mean a job needs operator action. The job resumes automatically once the problem is fixed."""
 REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused", QUEUED)
 """Job reasons that propagate to the bundle, most severe first."""

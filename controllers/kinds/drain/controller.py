@@ -202,6 +202,8 @@ def _remaining_job(
         return jobs.entry(observed, "terminated", "was stopped with `rmctl stop` and will not be started elsewhere")
     if job.status.phase == "backoff":
         return jobs.entry(observed, "migrating", "has exited and will restart elsewhere")
+    if observed.is_between_attempts:
+        return jobs.entry(observed, "migrating", "will be placed elsewhere together with its gang")
     if observed.restarts_itself:
         return jobs.restarting_job(observed, job)
     if context.status.phase in DRAIN_ENDS:

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers.disruption import Budget
+from rmctl.controllers.disruption import Budget, is_running_to_completion
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.move_rules import is_committed
 from rmctl.controllers.runtime.decision import Apply
@@ -44,6 +44,14 @@ class ObservedJob:
         return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
 
     @property
+    def is_between_attempts(self) -> bool:
+        """True if the job only holds capacity for its next start. It releases that, so it needs no migration."""
+        job = self.job
+        if job is None or job.spec.gang_size is None:
+            return job is not None and job.status.phase == "backoff"
+        return not is_running_to_completion(job)
+
+    @property
     def is_dropped_by_eviction(self) -> bool:
         return self.job is not None and self.job.spec.requirements.on_runtime_failure == "drop"
 
@@ -61,7 +69,7 @@ class ObservedJob:
         job, move = self.job, self.active_migration
         if job is None or not self.on_node or job.deleting or not job.spec.active or job.status.node != node:
             return False
-        return job.status.phase != "backoff" and (move is None or move.status.target_node is None)
+        return not self.is_between_attempts and (move is None or move.status.target_node is None)
 
 
 def departed_job(observed: ObservedJob, node: str, previous: DrainedJob | None) -> DrainedJob:

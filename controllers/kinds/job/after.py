@@ -19,7 +19,9 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict
 from rmctl.resources.kinds.job_dependencies import EntryKey
-from rmctl.resources.names import Ref
+from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.labels import HAS_DEPENDENCIES
+from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 from rmctl.store.db.transaction import Tx
@@ -41,9 +43,11 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         builder = changed(builder, status=without_verdict(builder.status))
     blocking = find_blocking(builder.view.dependencies)
     if blocking is None:
-        return builder.with_status(dependencies_met=True)
+        return builder.with_status(dependencies_met=True, dependencies_seen=())
     if blocking.state != "failed":
-        return builder
+        seen = builder.status.dependencies_seen
+        names = (other.name for other in dependencies if other.state != "missing" or other.name in seen)
+        return builder.with_status(dependencies_seen=tuple(names))
     if builder.wanted_claim is not None:
         builder = builder.with_status(attempt=builder.status.next_attempt)
     failed = mark_failed(builder.job, builder.status, Verdict(reason="DependencyFailed", message=_failure(blocking)))
@@ -70,10 +74,24 @@ def wait(builder: DecisionBuilder, node: str | None = None, *, cite: Event | Non
     """Report that the job is waiting. `node` is set for a job that has been placed in advance."""
     blocking = find_blocking(builder.view.dependencies)
     message = f"is waiting for {'its dependencies' if blocking is None else blocking.describe()}"
+    stalled = _find_stall(builder)
     if node is None:
-        return builder.with_status(phase="pending").report(condition("Ready", False, "WaitingForJob", message))
+        ready = condition("Ready", False, "WaitingForJob", message)
+        return builder.with_status(phase="pending").report(ready, stalled=stalled)
     ready = condition("Ready", False, "WaitingForJob", f"is assigned to {node} and {message}")
-    return builder.with_status(address=builder.view.node(node).address or None).report(ready, placed_on=node, cite=cite)
+    placed = builder.with_status(address=builder.view.node(node).address or None)
+    return placed.report(ready, placed_on=node, stalled=stalled, cite=cite)
+
+
+def _find_stall(builder: DecisionBuilder) -> tuple[str, str] | None:
+    """Return the Stalled reason and message if a dependency cannot be met without an operator."""
+    for other in builder.view.dependencies:
+        if other.state == "missing" and other.name in builder.status.dependencies_seen:
+            remedy = "Create it again, or remove it from `after`"
+            return "DependencyBlocked", f"its dependency {other.name} was deleted. {remedy}"
+        if other.is_broken:
+            return "DependencyBlocked", f"{_failure(other)}. Run `rmctl why {bundle_of(other.subject)}` for details"
+    return None
 
 
 def _failure(dependency: Dependency) -> str:
@@ -87,6 +105,13 @@ def _waiting_for_job(tx: Tx, job: Job) -> list[Ref]:
 
 def _waiting_for_bundle(tx: Tx, bundle: Bundle) -> list[Ref]:
     return [job.ref for job in _list_waiting(tx, bundle.project, bundle.name)]
+
+
+def _waiting_in_used_bundles(tx: Tx, bundle: Bundle) -> list[Ref]:
+    """Return the waiting jobs in the bundles whose addresses this one uses, since they may have to be placed early."""
+    used = {reference_of(key).bundle for key in bundle.status.uses} - {"", bundle.name}
+    jobs = Reader(tx, 0.0).by_label(Job, HAS_DEPENDENCIES, "true", bundle.project) if used else ()
+    return [job.ref for job in jobs if job.spec.bundle in used and awaits_dependencies(job)]
 
 
 def _list_waiting(tx: Tx, project: str, bundle: str) -> list[Job]:
@@ -107,4 +132,5 @@ def _has_updated_jobs(before: Bundle, after: Bundle) -> bool:
 WATCHES = (
     Watches(Job, _waiting_for_job, on=("status",), when=_has_progressed),
     Watches(Bundle, _waiting_for_bundle, on=("status", "removal"), when=_has_updated_jobs),
+    Watches(Bundle, _waiting_in_used_bundles, on=("status",), when=lambda old, new: old.status.uses != new.status.uses),
 )

@@ -110,12 +110,13 @@ def _endpoint_values(place: Place) -> Document:
 
 
 def pull(job: Job, node: str) -> Effect:
-    """Build the command that pulls the current spec's image ahead of the next run."""
+    """Build the command that fetches the current spec's image and blobs ahead of the next run."""
     container = job.spec.container or Container()
     login = {} if container.login is None else {"login": container.login.model_dump(mode="json")}
     digest = job.spec.image_digest
     image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
-    request = {"image": image, "project": job.project, **login}
+    blobs = {path: {"blob": file.blob} for path, file in job.spec.files.items() if file.blob}
+    request = {"image": image or "", "project": job.project, **login, **({"files": blobs} if blobs else {})}
     always = {"always": True} if container.pull == "always" and digest is None else {}
     return Effect(PULL, f"{pull_key_prefix(job)}{node}", PROVIDER, {**request, **always}, target=node)
 

@@ -8,17 +8,11 @@ once every member has joined it (see gang_placement.py), and the processes start
 from __future__ import annotations
 
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import effects, exits, instances, launches, messages, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
-from rmctl.controllers.kinds.job.recovery import (
-    NO_EXCLUSION,
-    mark_failed,
-    recent_restarts,
-    restart_limit,
-    without_verdict,
-)
+from rmctl.controllers.kinds.job.placer import with_placement
+from rmctl.controllers.kinds.job.recovery import mark_failed, recent_restarts, restart_limit, without_verdict
 from rmctl.placement import NodeView
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
@@ -27,7 +21,6 @@ from rmctl.resources.kinds.job_references import Place, first_port
 from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import are_planned
 from rmctl.resources.substitution import NODE_ADDRESS
 from rmctl.resources.values import changed
 
@@ -155,39 +148,10 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
 
 def take_allocation(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     """Record this member's allocation in its status."""
-    status, node = builder.status, builder.view.fleet.node(claim.node)
-    devices = tuple(booking.device for booking in claim.devices)
-    devices = () if are_planned(devices) else devices
-    restarts = (
-        updated(status.restarts, at=(*status.restarts.at, builder.now)) if status.owes_restart else status.restarts
-    )
+    node = builder.view.fleet.node(claim.node)
     builder = launches.record_node(launches.charge(builder), claim.node, is_new=node is None or not node.booted)
-    return with_stage(builder, "placed").with_status(
-        restarts=restarts,
-        owes_restart=False,
-        next_start_at=None,
-        waiting_since=None,
-        planned_at=None,
-        plans=0,
-        next_node=None,
-        node=claim.node,
-        tier=None if node is None else node.tier,
-        zone=None if node is None else node.zone or None,
-        instance_id=claim.instance,
-        instance_key=builder.job.spec.role,
-        devices=devices,
-        gpu_index=_gpu_index(node, devices),
-        reservation=_reservation(node, claim),
-        **NO_EXCLUSION,
-    )
-
-
-def _gpu_index(node: NodeView | None, devices: tuple[str, ...]) -> int | None:
-    board = None if node is None else node.board
-    if board is None:
-        return None
-    indexes = (board.ids.index(device) for device in devices if device in board.ids)
-    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)
+    tier = None if node is None else node.tier
+    return with_placement(with_stage(builder, "placed"), claim, tier, _reservation(node, claim))
 
 
 def _reservation(node: NodeView | None, claim: Allocation) -> TakenFrom | None:

@@ -43,12 +43,17 @@ def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
 
 def is_restarting(spec: JobSpec, status: JobStatus) -> bool:
     """Return True if the job is replacing an instance of its current run, such as one that crashed or was evicted."""
-    is_numbered_per_run = spec.schedule is None and spec.gang_size is None
+    is_numbered_per_run = spec.gang_size is None
     return status.owes_restart or (is_numbered_per_run and status.ever_ran and status.attempt > 1)
 
 
 def find_awaited(unbooked: Iterable[Reservation], job: JobSpec, now: float) -> Reservation | None:
-    """Return the first of these unbooked reservations that is due, is held for the job, and is of use to it."""
+    """Return the first of these unbooked reservations that is due, is held for the job, and is of use to it.
+
+    A cron job waits for none: its runs have start deadlines, and would all be missed if no booking ever came.
+    """
+    if job.schedule is not None:
+        return None
     holders = (job.bundle, JobKey(job.bundle, job.role, job.job_name).display_name)
     due = (other for other in unbooked if other.spec.start is None or other.spec.start <= now)
     return next((other for other in due if other.spec.holder in holders and _is_useful(other.spec, job)), None)

@@ -23,7 +23,7 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
         return _dormant(idle)
     if spec.placing_stopped:
         return _bundle_broken(idle)
-    if after.is_waiting(builder) and not spec.is_placed_early:
+    if after.is_waiting(builder) and not builder.view.is_placed_early:
         return after.wait(idle)
     between_runs = None if spec.schedule is None else cron.decide_between_runs(idle)
     if between_runs is not None:

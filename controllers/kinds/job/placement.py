@@ -16,10 +16,10 @@ from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.kinds.job.placer import (
     RECORDED_FIELDS,
     claim_for,
-    gpu_index,
     placement_event,
     placement_request,
     reservation_of,
+    with_placement,
 )
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
@@ -49,7 +49,7 @@ from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import SKIPPED, are_planned
+from rmctl.resources.records.machine import SKIPPED
 from rmctl.resources.values import changed
 from rmctl.resources.version import VERSION
 
@@ -438,32 +438,9 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     assert placement is not None
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
-    restarts = status.restarts
-    if status.owes_restart:
-        restarts = restarts.model_copy(update={"at": (*restarts.at, builder.now)})
-    node = builder.view.fleet.node(placement.node)
-    awaits_devices = are_planned(device.id for device in placement.devices)
-    event = placement_event(placement, payload)
-    placed = builder.releasing_claims().with_status(
-        restarts=restarts,
-        owes_restart=False,
-        next_start_at=None,
-        waiting_since=None,
-        planned_at=None,
-        plans=0,
-        next_node=None,
-        node=placement.node,
-        tier=placement.tier,
-        zone=None if node is None else node.zone or None,
-        instance_id=str(instance),
-        instance_key=job.spec.role,
-        devices=() if awaits_devices else tuple(device.id for device in placement.devices),
-        reservation=reservation_of(placement),
-        gpu_index=None if awaits_devices else gpu_index(placement),
-        **NO_EXCLUSION,
-    )
-    claim = Reserve(claim_for(builder, placement, str(instance)), request.labels)
-    placed = placed.adding(claims=(claim,), events=(event,), enqueue=_jobs_to_enqueue(builder))
+    claim, event = claim_for(builder, placement, str(instance)), placement_event(placement, payload)
+    placed = with_placement(builder.releasing_claims(), claim, placement.tier, reservation_of(placement))
+    placed = placed.adding(claims=(Reserve(claim, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder))
     return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
 

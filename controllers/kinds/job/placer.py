@@ -8,14 +8,16 @@ from rmctl.controllers import placement_requests
 from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.recovery import known_refusals
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import counted, refused_start
-from rmctl.placement import FleetView, Placed, Request
+from rmctl.placement import FleetView, NodeView, Placed, Request
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal, TakenFrom
+from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.machine import are_planned
 
 RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches"}
 """The status fields that are recorded with a scheduling decision, so that it can be replayed."""
@@ -94,6 +96,42 @@ def placement_event(placed: Placed, payload: Mapping[str, object]) -> Event:
 def gpu_index(placed: Placed) -> int | None:
     """Return the first assigned GPU's index on its node."""
     return next((device.position for device in placed.devices if device.kind == GPU), None)
+
+
+def gpu_index_on(node: NodeView | None, devices: Sequence[str]) -> int | None:
+    """Like `gpu_index`, for devices that have been allocated already."""
+    board = None if node is None else node.board
+    if board is None:
+        return None
+    indexes = (board.ids.index(device) for device in devices if device in board.ids)
+    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)
+
+
+def with_placement(
+    builder: DecisionBuilder, claim: Allocation, tier: str | None, reservation: TakenFrom | None
+) -> DecisionBuilder:
+    """Record in the status that the desired instance has this allocation, and count a restart that was owed."""
+    restarts, node = builder.status.restarts, builder.view.fleet.node(claim.node)
+    devices = tuple(booking.device for booking in claim.devices)
+    devices = () if are_planned(devices) else devices
+    return builder.with_status(
+        restarts=updated(restarts, at=(*restarts.at, builder.now)) if builder.status.owes_restart else restarts,
+        owes_restart=False,
+        next_start_at=None,
+        waiting_since=None,
+        planned_at=None,
+        plans=0,
+        next_node=None,
+        node=claim.node,
+        tier=tier,
+        zone=None if node is None else node.zone or None,
+        instance_id=claim.instance,
+        instance_key=builder.job.spec.role,
+        devices=devices,
+        gpu_index=gpu_index_on(node, devices),
+        reservation=reservation,
+        **NO_EXCLUSION,
+    )
 
 
 def reservation_of(placed: Placed) -> TakenFrom | None:

@@ -21,7 +21,7 @@ from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
+from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, JobSpec, Refusal
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.model import updated
@@ -134,13 +134,13 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
 
 
 def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
-    """Defer the update until a node can run the new instance. Return that node if it has pulled the image."""
+    """Defer the update until a node can run the new instance. Return that node if it has the image and the blobs."""
     pulls = [record for record in builder.view.effects.values() if _is_current_pull(builder, record)]
     image = short_reference(builder.job.spec.image or "")
     pulled = next((record.target for record in pulls if record.state == "applied"), None)
     pulling = next((record for record in pulls if not record.final and record.code != PULL_REFUSED), None)
     if pulled is None and pulling is not None:
-        return builder.deferring(cause, "Pulling", pulling.error or f"pulling {image}"), None
+        return builder.deferring(cause, "Pulling", pulling.error or _describe_pull(builder.job.spec)), None
     refusals = _refusals(pulls, image, builder.now)
     node, problem = _find_node(builder, pulled, refusals)
     if problem and refusals:
@@ -164,14 +164,20 @@ def _ensure_image(
     builder: DecisionBuilder, cause: DisruptionCause, node: str | None, *, has_pulled: bool
 ) -> tuple[DecisionBuilder, str | None]:
     node_view = None if node is None else builder.view.fleet.node(node)
-    if node_view is None or builder.job.spec.image is None:
+    spec = builder.job.spec
+    has_blobs = any(file.blob for file in spec.files.values())
+    if node_view is None or (spec.image is None and not has_blobs):
         return builder, None
-    container, image = builder.job.spec.container, short_reference(builder.job.spec.image)
-    if has_pulled or (image in node_view.images and (container is None or container.pull != "always")):
+    always_pulls = spec.container is not None and spec.container.pull == "always"
+    if has_pulled or (not has_blobs and not always_pulls and short_reference(spec.image or "") in node_view.images):
         return builder, node
     pull_effect = pull(builder.job, node_view.name)
-    pulling_now = builder.deferring(cause, "Pulling", f"pulling {image}")
+    pulling_now = builder.deferring(cause, "Pulling", _describe_pull(spec))
     return pulling_now.adding(effects=() if pull_effect.key in builder.view.effects else (pull_effect,)), None
+
+
+def _describe_pull(spec: JobSpec) -> str:
+    return "downloading its files" if spec.image is None else f"pulling {short_reference(spec.image)}"
 
 
 def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:

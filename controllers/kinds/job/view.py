@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers.dependencies import Dependency, read_dependencies
+from rmctl.controllers.dependencies import Dependency, is_address_used_elsewhere, read_dependencies
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
@@ -149,6 +149,8 @@ class JobView:
     """The reservations in the job's pool and project that are waiting for their first booking."""
     dependencies: Sequence[Dependency] = ()
     """The state of each entry in the job's `after`."""
+    is_placed_early: bool = False
+    """The job is placed before its `after` is met, because other jobs cannot start until it has an address."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -206,11 +208,18 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
         unbooked=reader.unbooked_reservations(job.spec.pool, job.project),
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
+        is_placed_early=bool(job.spec.after) and _is_placed_early(job, siblings, reader),
         failed_essential=next((other for other in essentials if other.status.verdict), None),
         essential_peers=tuple(
             (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
         ),
     )
+
+
+def _is_placed_early(job: Job, siblings: Sequence[Job], reader: FleetReader) -> bool:
+    gang = (other for other in siblings if job.spec.gang_size is not None and other.spec.entry == job.spec.entry)
+    is_needed = any(member.spec.is_placed_early for member in (job, *gang))
+    return is_needed or is_address_used_elsewhere(reader, job.project, job.spec)
 
 
 def _has_ended(name: str, reader: FleetReader) -> bool:

@@ -157,3 +157,44 @@ def test_a_restore_skips_the_slot_numbers_that_may_have_been_used(
     restore.restore(backup, tmp_path / "restored", by="me", now=fleet.clock.time)
     with closing(Store.open(tmp_path / "restored", Threads(), WATCHES)) as store, store.read() as tx:
         assert tasks.get_counts(tx, fleet.get(ARRAY).uid).last_slot == used + SLOT_GAP
+
+
+def fail_on(fleet: ArrayFleet, *broken: str) -> None:
+    """Let the tasks on these nodes fail, and finish the others only when there is nothing else to do."""
+    for _ in range(100):
+        slots = [(name, slot) for name, agent in fleet.agents.items() for slot in agent.slots.values()]
+        running = [(name not in broken, slot.remaining[0].index) for name, slot in slots if slot.remaining]
+        if not running:
+            return
+        is_healthy, index = min(running)
+        fleet.finish(index, 0 if is_healthy else 1, ran_seconds=60.0)
+    raise AssertionError("the array did not end")
+
+
+@pytest.mark.parametrize("retries", [1, 2])
+@pytest.mark.parametrize("broken", ["a", "ab"])
+def test_broken_nodes_do_not_use_up_the_retries(fleet: ArrayFleet, broken: str, retries: int) -> None:
+    for name in {"b", "c"} - fleet.agents.keys():
+        fleet.join(name)
+    fleet.hold_tasks()
+    fleet.submit({"total": 8, "retries": retries})
+    fail_on(fleet, *broken)
+    assert [row.state for row in fleet.rows()] == ["completed"] * 8
+
+
+def test_the_only_slot_leaves_a_broken_node_for_the_last_retries(fleet: ArrayFleet) -> None:
+    fleet.hold_tasks()
+    fleet.submit(2, count=1)
+    fleet.join("c")
+    fail_on(fleet, *fleet.slot_nodes())
+    assert fleet.results() == [("completed", 3, "exit 0")] * 2
+
+
+def test_an_array_says_which_node_gets_no_last_retries_and_ends_if_all_are_broken(fleet: ArrayFleet) -> None:
+    fleet.join("c")
+    fleet.hold_tasks()
+    fleet.submit({"total": 2 * len(fleet.agents), "retries": 1})
+    fleet.finish(next(row.task for row in fleet.rows() if row.node == "c"), 1)
+    assert fleet.condition(ARRAY)[1] == "is running its tasks; last retries are avoiding c, where tasks have failed"
+    fail_on(fleet, *fleet.agents)
+    assert (fleet.get(ARRAY).status.phase, set(fleet.results())) == ("dropped", {("failed", 2, "exit 1")})

@@ -234,6 +234,40 @@ def test_lowering_the_count_restarts_the_remaining_members(fleet: ElasticFleet) 
     assert (fleet.is_running(), sizes, len(nodes_held(fleet))) == (True, {2}, 2)
 
 
+@pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 2)])
+def test_a_gang_is_resized_as_a_whole_while_the_rollout_is_halted(fleet: ElasticFleet, before: int, after: int) -> None:
+    fleet.join("n4")
+    fleet.join("n5")
+    for version, count in (("1", before), ("2", before), ("2", after)):
+        web = a_job_entry("web", count=2, env={"VERSION": version})
+        fleet.apply("bundle/g", a_bundle(web, *a_gang(count)["jobs"], update={"minReadySeconds": 600}))
+        if (version, count) == ("2", before):
+            fleet.exit("job/g/primary/web", 1)
+    if after > before:
+        fleet.exit(LEADER, 0)
+        fleet.exit(FOLLOWER, 0)
+    members = [(job.status.phase, job.status.gang.size) for job in fleet.list("job") if job.spec.entry == "train"]
+    assert (fleet.get("bundle/g").status.rollout.phase, members) == ("stopped", [("running", after)] * after)
+
+
+@pytest.mark.parametrize("waits_for", ["its start time", "another member", "a dependency"])
+def test_a_drain_creates_no_migration_for_a_member_that_is_waiting(fleet: ElasticFleet, waits_for: str) -> None:
+    if waits_for == "its start time":
+        fleet.apply("pool/local", {"tiers": [FIXED | {"placementLeadMs": 300_000}]})
+        fleet.apply("bundle/g", a_gang(startDateTime=rfc3339(fleet.clock.time + 200)))
+    elif waits_for == "another member":
+        running(fleet)
+        fleet.exit(FOLLOWER, 1)
+    else:
+        user = a_job_entry("user", env={"A": "${job.train.address}"}, requirements={"requiredCapacity": 9})
+        fleet.apply("bundle/g", a_bundle(user, *a_gang(after={"other/job": "ready"})["jobs"]))
+    node = fleet.get(LEADER).status.node
+    fleet.apply(f"drain/{node}", {"node": node, "whenEmpty": "keep"})
+    fleet.advance(6)
+    assert (fleet.get(f"drain/{node}").status.phase, fleet.list("migration")) == ("done", ())
+    assert nodes_held(fleet) == sorted({"n1", "n2", "n3"} - {node})
+
+
 def test_a_plan_shows_no_member_as_placed_unless_all_fit(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/g", a_gang(4))
     bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
@@ -302,6 +336,13 @@ def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet
         (planned,) = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
     assert (nodes_held(fleet), planned.waits_for) == ([], "reservation/g to be booked")
     fleet.delete("reservation/g")
+    assert fleet.is_running()
+
+
+def test_a_cron_run_does_not_wait_for_its_reservation(fleet: ElasticFleet) -> None:
+    fleet.apply("reservation/g", {"pool": "local", "amounts": {"vcpuMilli": 99_000}, "holder": "g"})
+    fleet.apply("bundle/g", a_bundle(a_job_entry(schedule={"cron": "* * * * *"})))
+    fleet.advance(60, step=20)
     assert fleet.is_running()
 
 

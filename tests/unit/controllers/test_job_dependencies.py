@@ -150,6 +150,50 @@ def test_a_job_whose_address_its_dependency_needs_is_placed_first(fleet: Elastic
     assert (fleet.get(B).status.phase, holders(fleet)) == ("dropped", [])
 
 
+@pytest.mark.parametrize("order", ["pq", "qp"])
+def test_a_job_whose_address_another_bundle_needs_is_placed_first(fleet: ElasticFleet, order: str) -> None:
+    entries = {"p": step("b", after={"q/a": "completed"}), "q": step("a", env={"B": "${job.p/b.address}"})}
+    for name in order:
+        fleet.apply(f"bundle/{name}", a_bundle(entries[name]))
+    assert (fleet.condition(B)[1], started(fleet)) == ("is assigned to n1 and is waiting for q/a to complete", ["a"])
+    fleet.exit("job/q/primary/a", 0)
+    assert started(fleet) == ["a", "b"]
+
+
+def test_a_gang_is_placed_first_if_its_dependency_needs_the_address_of_one_member(fleet: ElasticFleet) -> None:
+    gang = step("b", gang=True, count=2, after={"a": "completed"})
+    fleet.apply("bundle/p", a_bundle(step("a", env={"B": "${job.b-2.address}"}), gang))
+    assert started(fleet) == ["a"]
+
+
+@pytest.mark.parametrize("replacement", [None, "other"])
+def test_a_job_stalls_while_a_dependency_is_deleted(fleet: ElasticFleet, replacement: str | None) -> None:
+    fleet.apply("bundle/p", a_bundle(step("b", after={"q/a": "ended"})))
+    assert fleet.condition(B, "Stalled") is None
+    fleet.apply("bundle/q", a_bundle(step("a")))
+    if replacement is None:
+        fleet.delete("bundle/q")
+    else:
+        fleet.apply("bundle/q", a_bundle(step(replacement)))
+    problem = "its dependency q/a was deleted. Create it again, or remove it from `after`"
+    assert [fleet.condition(name, "Stalled") for name in (B, "bundle/p")] == [
+        ("DependencyBlocked", problem),
+        ("DependencyBlocked", f"p/primary/b: {problem}"),
+    ]
+    fleet.apply("bundle/q", a_bundle(step("a")))
+    assert (fleet.condition(B)[1], fleet.condition(B, "Stalled")) == ("is waiting for q/a to end", None)
+
+
+def test_a_job_stalls_while_a_broken_bundle_keeps_its_dependency_from_starting(fleet: ElasticFleet) -> None:
+    fleet.apply("bundle/q", a_bundle(step("a"), step("large", requirements={"requiredCapacity": 99})))
+    fleet.apply("bundle/p", a_bundle(step("b", after={"q/large": "ended"})))
+    fleet.exit("job/q/primary/a", 1)
+    assert fleet.condition(B, "Stalled") == (
+        "DependencyBlocked",
+        "its dependency q/primary/large is in a broken bundle. Run `rmctl why bundle/q` for details",
+    )
+
+
 def test_a_job_that_was_placed_early_does_not_hold_up_a_drain(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/p", a_bundle(step("b", after={"q/a": "completed"}), step("a", env={"B": "${job.b.address}"})))
     fleet.exit(A, 0)

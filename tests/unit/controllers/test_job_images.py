@@ -38,6 +38,19 @@ def with_cached_images(env: JobStage, node: str, *images: str) -> JobStage:
     return env
 
 
+def test_the_old_instance_runs_until_its_node_has_downloaded_the_new_blob() -> None:
+    files = {".": {"blob": f"sha256:{'1' * 64}"}}
+    env = JobStage(a_job()).node("node-a", labels={"rmctl/driver.batch": ("1", "system")}).up()
+    env.spec(files=files).run()
+    assert (env.effects[pull_on(env, "node-a")].request["files"], env.condition_tuple()) == (
+        files,
+        ("False", "Starting", "is running on node-a with its old spec: downloading its files"),
+    )
+    assert not [effect for effect in env.effects.values() if effect.kind == "StopJob"]
+    env.respond(pull_on(env, "node-a"), "applied").run()
+    assert [effect.target for effect in env.effects.values() if effect.kind == "StopJob"] == ["node-a"]
+
+
 def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
     env = container_job().up()
     home = env.job.status.node

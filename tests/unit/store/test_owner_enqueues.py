@@ -79,6 +79,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "queue": QueueStatus(limit="gpu"),
     "gang": GangProgress(size=2, queued_at=7.0),
     "dependencies_met": True,
+    "dependencies_seen": ("db",),
     "tasks": TaskProgress(total=7, running=7),
     "plans": 7,
     "decision": "7",

@@ -7,16 +7,16 @@ from collections import deque
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.fleet.changes import Prolong
-from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import addresses
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS, is_new
+from rmctl.controllers.kinds.job.placement import RETRY_SECONDS
+from rmctl.controllers.kinds.job.placer import gpu_index_on
 from rmctl.controllers.providers.slot_commands import SlotCommand
-from rmctl.placement import NodeView
 from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch
-from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Attempt, Slot
+from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Attempt, Slot, TaskRow
 
 BATCH_SECONDS = 1.0
 """The amount of work in a full batch."""
@@ -37,9 +37,20 @@ class Dispenser:
 
     def __init__(self, array: ArrayState) -> None:
         self._array = array
-        self._requeued = deque(array.view.requeued)
+        self._requeued: deque[TaskRow] = deque()
+        self._last_retries: deque[TaskRow] = deque()
+        """The attempts that failing nodes do not get."""
+        for row in array.view.requeued:
+            is_withheld = array.progress.failing_nodes and array.ledger.is_last_retry(row)
+            (self._last_retries if is_withheld else self._requeued).append(row)
         self._bytes = 0
         self._is_paused = is_new(array.job.spec.retried_at, array.progress.retried_at)
+
+    def has_tasks_for(self, slot: Slot) -> bool:
+        """Return False if the slot is on a failing node, and only last retries are left."""
+        array = self._array
+        has_others = bool(self._requeued) or array.ledger.counts.issued < array.tasks.size
+        return has_others or slot.node not in array.progress.failing_nodes
 
     def take(self, slot: Slot, size: int) -> tuple[Slot, TaskBatch] | None:
         """Assign up to `size` tasks to the slot. Returns None, and requeues the job, if none is available yet."""
@@ -47,10 +58,11 @@ class Dispenser:
         attempts: list[Attempt] = []
         tasks: list[Task] = []
         requeued, issued = counts.requeued, counts.issued
+        is_failing = slot.node in array.progress.failing_nodes
         while len(tasks) < size and self._bytes < MAX_BYTES_PER_RECONCILE and not self._is_paused:
-            if self._requeued:
-                attempt, requeued = Attempt(*self._requeued.popleft()[:3]), requeued - 1
-            elif not requeued and issued < array.tasks.size:
+            if rows := self._requeued if is_failing else self._last_retries or self._requeued:
+                attempt, requeued = Attempt(*rows.popleft()[:3]), requeued - 1
+            elif (is_failing or not requeued) and issued < array.tasks.size:
                 attempt, issued = Attempt(array.tasks.first + issued, 1), issued + 1
             else:
                 break
@@ -76,7 +88,12 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
     fair_share = math.ceil(array.pending / active)
     prolonged = []
     for slot in (slot for slot in idle if view.node(slot.node).connected):
-        if active > array.max_slots or not array.pending or _must_close(array, slot):
+        if (
+            active > array.max_slots
+            or not array.pending
+            or _must_close(array, slot)
+            or not dispenser.has_tasks_for(slot)
+        ):
             active -= 1
             closing = slot._replace(state="closing", batch=slot.batch + 1)
             array.send(closing, SlotCommand(slot.instance, TaskBatch(closing.batch, last=True)))
@@ -121,15 +138,8 @@ def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
             continue  # the node enqueues the job once it has booted
         if slot.node in builder.view.unheard:
             array.requeue(CONNECT_POLL_SECONDS)
+        elif not dispenser.has_tasks_for(slot):
+            array.requeue(RETRY_SECONDS)
         elif taken := dispenser.take(slot, 1):
-            command = SlotCommand(slot.instance, taken[1], devices=devices, gpu_index=_gpu_index(node, devices))
+            command = SlotCommand(slot.instance, taken[1], devices=devices, gpu_index=gpu_index_on(node, devices))
             array.send(taken[0]._replace(fenced=spec.on_disconnect == "stop"), command, starts=True)
-
-
-def _gpu_index(node: NodeView, devices: tuple[str, ...]) -> int | None:
-    """Return the index on its node of the first GPU among these devices."""
-    board = node.board
-    if board is None:
-        return None
-    indexes = (board.ids.index(device) for device in devices if device in board.ids)
-    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job.array import batches, endings, placing, report
+from rmctl.controllers.kinds.job.array import batches, endings, failing_nodes, placing, report
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView, is_new
 from rmctl.controllers.kinds.job.recovery import with_new_run, without_failures
@@ -31,6 +31,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     endings.release_slots(array)
     discard_results(array)
     retry_failed_tasks(array)
+    failing_nodes.find_failing_nodes(array)
     dispenser = batches.Dispenser(array)
     batches.refill_slots(array, dispenser)
     placing.place_slots(array)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import ExitStack
 
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
@@ -18,6 +19,7 @@ from rmctl.resources.records.task_rows import Slot, slot_instance
 from rmctl.resources.values import changed
 
 HAS_EXCLUSIVE_SLOT = "it is running another of the array's tasks, and they are exclusive"
+IS_FAILING = "the array's tasks keep failing there"
 
 
 def place_slots(array: ArrayState) -> None:
@@ -28,6 +30,9 @@ def place_slots(array: ArrayState) -> None:
     slots = array.slots.values()
     wanted = min(array.max_slots - len(slots), array.pending - sum(slot.state == "placed" for slot in slots))
     if wanted <= 0 or array.is_discarding:
+        return
+    if array.progress.failing_nodes and not array.fits_elsewhere and array.has_only_last_retries:
+        array.requeue(placement.RETRY_SECONDS)  # in the backlog, it would be offered the failing nodes
         return
     array.needs_slots = _may_place(array)
     if array.has_released:
@@ -45,7 +50,7 @@ def place_slots(array: ArrayState) -> None:
     if array.needs_slots:
         if allowance.outranked and added >= allowance.slots:
             array.builder = array.builder.adding(changes=(AwaitOffer(array.job.spec.pool),))
-        has_more = added == MAX_SLOTS_PER_RECONCILE or array.builder.facts.conflicts
+        has_more = added == MAX_SLOTS_PER_RECONCILE or array.builder.facts.conflicts or (added and _avoided(array))
         array.requeue(0.0 if has_more else placement.retry_seconds(array.view.job.waiting_jobs))
     array.builder = array.builder.requeue_at(_backoff_end(array))
 
@@ -64,7 +69,7 @@ def _place_first(array: ArrayState) -> None:
     """Schedule the first slot of the current spec like a plain job, which also explains why it has to wait."""
     before = after.follow(array.builder)
     attempt = before.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
-    result = placement.reconcile_unplaced(_avoiding_exclusive_slots(array, attempt))
+    result = placement.reconcile_unplaced(excluding(array, attempt, _avoided(array)))
     array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved
     if result.reserved and array.view.job.outranked:
         array.builder = before.adding(changes=(AwaitOffer(array.job.spec.pool),))
@@ -75,11 +80,15 @@ def _place_first(array: ArrayState) -> None:
         _add_slot(array, allocation)
 
 
-def _avoiding_exclusive_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
-    """Keep exclusive tasks apart from the slots of an earlier spec, since the placer lets a job share with itself."""
+def _avoided(array: ArrayState) -> tuple[str, ...]:
+    return array.progress.failing_nodes if array.fits_elsewhere else ()
+
+
+def excluding(array: ArrayState, builder: DecisionBuilder, failing: Iterable[str]) -> DecisionBuilder:
+    """Exclude the failing nodes, and keep exclusive tasks apart, since the placer lets a job share with itself."""
     nodes = (claim.node for claim in array.allocations.values() if claim.exclusive or array.job.spec.exclusive)
-    excluded = {**dict.fromkeys(nodes, HAS_EXCLUSIVE_SLOT), **builder.facts.excluded}
-    return changed(builder, facts=changed(builder.facts, excluded=excluded))
+    excluded = dict.fromkeys(failing, IS_FAILING) | dict.fromkeys(nodes, HAS_EXCLUSIVE_SLOT)
+    return changed(builder, facts=changed(builder.facts, excluded={**excluded, **builder.facts.excluded}))
 
 
 def _place_more(array: ArrayState, limit: int) -> None:
@@ -99,7 +108,8 @@ def _place_more(array: ArrayState, limit: int) -> None:
             provisioner = provisioner.after(change.machine)
         for allocation in builder.reserved:
             _hold(builder, allocation, tentative)
-        request = placement_request(job, builder.status, view, view.fleet, builder.facts.excluded, now=builder.now)
+        excluded = {**dict.fromkeys(_avoided(array), IS_FAILING), **builder.facts.excluded}
+        request = placement_request(job, builder.status, view, view.fleet, excluded, now=builder.now)
         request = further_slot_request(request)
         for _ in range(limit):
             number = array.ledger.counts.last_slot + 1

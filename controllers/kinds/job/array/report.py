@@ -41,6 +41,7 @@ def report(array: ArrayState) -> None:
         running=counts.running,
         pending=array.pending,
         slots=len(array.slots),
+        nodes=tuple(sorted({slot.node for slot in array.slots.values()})),
         needs_slots=array.needs_slots and builder.status.verdict is None,
         has_unresponsive_node=bool(_silence(array)),
     )
@@ -56,7 +57,7 @@ def next_write_at(array: ArrayState) -> float | None:
     stored = job.status
     if not array.slots or stored.tasks is None or status.tasks is None or stored.observed_generation != job.generation:
         return None
-    totals = {"completed", "failed", "running", "pending", "slots", "updated_at"}
+    totals = {"completed", "failed", "running", "pending", "slots", "nodes", "updated_at"}
     unchanged = updated(status.tasks, **{name: getattr(stored.tasks, name) for name in totals})
     if _states(status) != _states(stored) or updated(status, tasks=unchanged, conditions=stored.conditions) != stored:
         return None
@@ -108,6 +109,8 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     phase: Phase = "running" if running else "starting"
     if any(not view.node(node).silent for node in running):
         note = f"; some are on {silence}" if silence else ""
+        if failing := array.progress.failing_nodes:
+            note += f"; last retries are avoiding {', '.join(failing)}, where tasks have failed"
         activity = "is running its tasks" if array.job.spec.active else "is finishing its running tasks"
         ready = condition("Ready", True, "Running", activity + note)
     elif silence:

@@ -38,6 +38,8 @@ class ArrayState:
         """The numbers of the slots that their agents have reported as alive."""
         self.needs_slots = False
         self.has_released = False
+        self.fits_elsewhere = False
+        """True if the array has failing nodes, and another node has capacity for a slot."""
         self.is_explained = False
         """True once the job's conditions say why it has no slot."""
         self._start = effects.start(job, InstanceId(job.uid, 0, 0), "", key=SLOT_KEY).request
@@ -47,6 +49,11 @@ class ArrayState:
     @property
     def pending(self) -> int:
         return self.ledger.counts.pending(self.tasks.size)
+
+    @property
+    def has_only_last_retries(self) -> bool:
+        """True if no pending task may run on a failing node."""
+        return self.ledger.counts.issued >= self.tasks.size and all(map(self.ledger.is_last_retry, self.view.requeued))
 
     @property
     def max_slots(self) -> int:

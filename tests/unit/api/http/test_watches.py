@@ -138,3 +138,17 @@ def test_a_resumed_node_watch_reports_a_job_whose_final_status_has_no_node(store
     with store.read() as tx:
         events, _ = watches.next_events(tx, watch, watches.start(tx, watch)[0])
     assert [type_ for type_, _ in events] == ["DELETED"]
+
+
+@pytest.mark.parametrize(
+    ("selector", "listed"), [("=n1", 1), ("=n2", 1), ("=n3", 0), ("=", 0), ("!=n2", 0), ("!=n3", 1)]
+)
+def test_a_node_field_selector_matches_an_array_by_its_slots(store, selector: str, listed: int):
+    ref = Ref("job", "b.primary.sweep", "slots")
+    spec = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry(tasks={"total": 2})}
+    status = JobStatus.model_validate({"tasks": {"nodes": ["n1", "n2"]}})
+    store.write(lambda tx: resources.find(tx, ref) or resources.create(tx, ref, spec, status=status))
+    listing = Listing(parse(""), parse_fields(f"status.node{selector}", ("status.node",)))
+    with store.read() as tx:
+        _, documents = watches.start(tx, watches.Watch(BY_NAME["job"], "slots", listing, snapshot=True))
+    assert len(documents) == listed

@@ -1,0 +1,44 @@
+"""Keeps a task's last retry off the nodes on which tasks keep failing.
+
+A broken node fails each task within moments, so its slots are always the first to be idle and would get every retry.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job import queueing
+from rmctl.controllers.kinds.job.array.placing import excluding, further_slot_request
+from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.placer import placement_request
+from rmctl.placement import Placed, place
+from rmctl.resources.model import updated
+
+
+def find_failing_nodes(array: ArrayState) -> None:
+    """Record the nodes on which tasks fail, for as long as the last retry of any task is pending.
+
+    If no other node can run a task, the nodes that were the last to fail are trusted again.
+    """
+    retries = [row for row in array.view.requeued if row.node] if array.may_assign else []
+    reported = (*array.progress.failing_nodes, *(row.node for row in retries if row.node))
+    failing = list(dict.fromkeys(reported)) if any(map(array.ledger.is_last_retry, retries)) else []
+    if failing:
+        active = {slot.node for slot in array.slots.values() if slot.state in ("placed", "open")}
+        usable = {name for name in active if array.view.job.node(name).connected}
+        while failing:
+            array.fits_elsewhere = _fits_elsewhere(array, failing)
+            if array.fits_elsewhere or usable.difference(failing):
+                break
+            failing.pop()
+    if tuple(failing) != array.progress.failing_nodes:
+        array.progress = updated(array.progress, failing_nodes=tuple(failing))
+
+
+def _fits_elsewhere(array: ArrayState, failing: list[str]) -> bool:
+    """Return True if an existing node has capacity for a slot. A failure alone does not justify a launch."""
+    builder, view = excluding(array, array.builder, failing), array.view.job
+    if view.pool is None or array.job.spec.placing_stopped:
+        return False
+    with queueing.holding(builder, view.fleet) as fleet:
+        request = placement_request(array.job, builder.status, view, fleet, builder.facts.excluded, now=builder.now)
+        result = place(further_slot_request(request), fleet, view.provisioner(view.pool).policy)
+    return isinstance(result.answer, Placed)
