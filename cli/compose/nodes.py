@@ -83,6 +83,8 @@ class Mapping:
 
     entries: dict[str, Node]
     location: Location
+    cleared: frozenset[str] = frozenset()
+    """The keys tagged `!reset` or `!override`, which inherit nothing in a merge."""
 
 
 Node = Scalar | Sequence | Mapping
@@ -98,3 +100,29 @@ def plain(node: Node) -> Any:
             return [plain(item) for item in node.items]
         case Scalar():
             return node.value
+
+
+def find(node: Node | None, *keys: str) -> Node | None:
+    """Return the value below nested keys, or None if a key is missing."""
+    for key in keys:
+        node = node.entries.get(key) if isinstance(node, Mapping) else None
+    return node
+
+
+def entries_of(node: Node | None) -> dict[str, Node]:
+    """Return a mapping's entries, or no entries for any other value."""
+    return node.entries if isinstance(node, Mapping) else {}
+
+
+def items_of(node: Node | None) -> tuple[Node, ...]:
+    """Return a list's items, or no items for any other value."""
+    return node.items if isinstance(node, Sequence) else ()
+
+
+def value_of(node: Node | None) -> str | int | float | bool | None:
+    """Return a scalar's value, or None for any other node."""
+    return node.value if isinstance(node, Scalar) else None
+
+
+def is_null(node: Node | None) -> bool:
+    return isinstance(node, Scalar) and node.value is None

@@ -84,15 +84,24 @@ def _may_be_json(text: str) -> bool:
 def _parse(text: str) -> list[Parsed]:
     documents = []
     builder = _Builder()
+    for event in yaml_events(text):
+        builder.take(event)
+        if isinstance(event, DocumentEndEvent):
+            if not builder.empty:
+                documents.append(Parsed(builder.value, builder.root))
+            builder = _Builder()
+    return documents
+
+
+def yaml_events(text: str) -> Iterator[Event]:
+    """Yield a bounded number of parser events. Raises Malformed, with an explanation of the syntax error."""
+    yaml = YAML(typ="safe", pure=True)
+    yaml.Resolver = _Yaml12
     try:
-        for count, event in enumerate(_events(text)):
+        for count, event in enumerate(yaml.parse(io.StringIO(text))):
             if count > MAX_EVENTS:
                 raise Malformed(f"more than {MAX_EVENTS} values", event.start_mark.index)
-            builder.take(event)
-            if isinstance(event, DocumentEndEvent):
-                if not builder.empty:
-                    documents.append(Parsed(builder.value, builder.root))
-                builder = _Builder()
+            yield event
     except MarkedYAMLError as error:
         problem = " ".join(str(error.problem or error.context or "invalid YAML").split())
         use_context_mark = problem.startswith((UNCLOSED_QUOTE, NO_COLON, NO_ALIAS))
@@ -106,7 +115,6 @@ def _parse(text: str) -> list[Parsed]:
         raise Malformed(next(explained, problem), offset) from None
     except ReaderError as error:
         raise Malformed("this character is not allowed in YAML", int(error.position)) from None
-    return documents
 
 
 def _find_no_break_space(text: str, offset: int) -> int | None:
@@ -123,12 +131,6 @@ class _Yaml12(VersionedResolver):
     @property
     def processing_version(self) -> tuple[int, int]:
         return (1, 2)
-
-
-def _events(text: str) -> Iterator[Event]:
-    yaml = YAML(typ="safe", pure=True)
-    yaml.Resolver = _Yaml12
-    yield from yaml.parse(io.StringIO(text))
 
 
 @dataclass

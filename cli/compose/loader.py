@@ -1,0 +1,204 @@
+"""Loads a compose project from its files, as `docker compose config` does.
+
+Each file is parsed, interpolated, converted to the long syntax and extended. The results are merged in order, filtered
+by profile, completed with defaults and checked.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Mapping as MappingOf
+from dataclasses import dataclass
+from pathlib import Path
+
+from rmctl.cli.compose.consistency import check_consistency
+from rmctl.cli.compose.defaults import Defaults
+from rmctl.cli.compose.env_files import parse_env_file
+from rmctl.cli.compose.extends import Extender
+from rmctl.cli.compose.findings import Finding, Location
+from rmctl.cli.compose.interpolation import Variables, interpolate, through
+from rmctl.cli.compose.long_syntax import DOCUMENT
+from rmctl.cli.compose.merging import merge
+from rmctl.cli.compose.nodes import Mapping, Node, Origin, Part, Variable, entries_of, find, items_of, value_of
+from rmctl.cli.compose.project import Loaded, Project, SkippedService
+from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.scalars import BOOLEANS, Scope
+from rmctl.cli.compose.sources import Sources
+from rmctl.cli.compose.strings import literal
+from rmctl.cli.errors import BadManifest
+from rmctl.cli.manifests import files as manifest_files
+
+PROJECT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
+NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
+
+
+@dataclass(frozen=True)
+class _Inputs:
+    """The parsed files. `documents` lacks those of an unreadable file, in which case `is_complete` is false."""
+
+    name: str
+    directory: Path
+    start: Location
+    variables: Variables
+    env_files: list[Path]
+    documents: list[Mapping]
+    is_complete: bool
+
+
+def load(
+    files: Sequence[Path],
+    *,
+    environment: MappingOf[str, str],
+    read: Callable[[Path], bytes],
+    cwd: Path,
+    name: str | None = None,
+    env_files: Sequence[Path] = (),
+    profiles: Sequence[str] = (),
+) -> Loaded:
+    """Load one or more files, of which the first is in the project's directory.
+
+    `files` and `env_files` may be relative to `cwd`. `read` gets absolute paths, and raises OSError.
+    """
+    report = Report()
+    sources = Sources(read, cwd, environment.get("HOME", ""), report)
+    project = None
+    with report.size_limits():
+        project = _build_project(_read_inputs(files, sources, environment, name, env_files), sources, profiles)
+    return Loaded(None if report.has_errors else project, report.findings)
+
+
+def load_name(
+    files: Sequence[Path],
+    *,
+    environment: MappingOf[str, str],
+    read: Callable[[Path], bytes],
+    cwd: Path,
+    name: str | None = None,
+    env_files: Sequence[Path] = (),
+) -> tuple[str | None, tuple[Finding, ...]]:
+    """Return the name that `load` would choose, or None after an error, without looking at the services."""
+    report = Report()
+    sources = Sources(read, cwd, environment.get("HOME", ""), report)
+    chosen = None
+    with report.size_limits():
+        chosen = _read_inputs(files, sources, environment, name, env_files).name
+    return None if report.has_errors else chosen, report.findings
+
+
+def read_file(path: Path) -> bytes:
+    """Read a file without blocking on a FIFO, and with a size limit. Raises OSError."""
+    path.stat()
+    if path.is_dir():
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
+    try:
+        return manifest_files.read_file(str(path))
+    except BadManifest as refusal:
+        raise OSError(refusal.problems[0].message) from None
+
+
+def _read_inputs(
+    files: Sequence[Path],
+    sources: Sources,
+    environment: MappingOf[str, str],
+    name: str | None,
+    env_files: Sequence[Path],
+) -> _Inputs:
+    paths = [sources.resolve(sources.cwd, file) for file in files]
+    directory, start = paths[0].parent, Location(sources.display_name(paths[0]))
+    shell = {key: through(Variable(key, Origin.SHELL), [Part(value)]) for key, value in environment.items()}
+    named = [sources.resolve(sources.cwd, file) for file in env_files or _list(shell, "COMPOSE_ENV_FILES")]
+    default = [directory / ".env"] if sources.exists(directory / ".env") else []
+    is_default_disabled = (BOOLEANS | {"1": True}).get(_text(shell, "COMPOSE_DISABLE_ENV_FILE").lower())
+    variables = _read_variables(named or ([] if is_default_disabled else default), shell, sources)
+    parsed = [sources.documents(path) for path in paths]
+    documents = [document for file_documents in parsed for document in file_documents or ()]
+    name = _project_name(name, documents, variables, directory, start, sources.report)
+    variables[NAME_VARIABLE] = (Part(name),)
+    return _Inputs(name, directory, start, variables, default + named, documents, is_complete=None not in parsed)
+
+
+def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -> Project | None:
+    report, name, directory, start, variables = (
+        sources.report,
+        inputs.name,
+        inputs.directory,
+        inputs.start,
+        inputs.variables,
+    )
+    extender = Extender(sources, directory, variables)
+    merged: Node = Mapping({}, start)
+    for document in inputs.documents:
+        merged = merge(merged, extender.extend(DOCUMENT(interpolate(document, variables, report), Scope(report))))
+    if not inputs.is_complete:
+        return None  # the remaining checks would report everything in the unreadable file as missing
+    if not inputs.documents:
+        report.error(start, (), "the file is empty")
+
+    services = find(merged, "services") or Mapping({}, start)
+    skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES")))
+    skipped_names = {service.name for service in skipped}
+    active = {key: service for key, service in entries_of(services).items() if key not in skipped_names}
+    entries = entries_of(merged) | {
+        "name": literal(name, (find(merged, "name") or merged).location),
+        "services": Mapping(active, services.location),
+    }
+    document = Defaults(name, directory, variables, sources).complete(Mapping(entries, start))
+    check_consistency(document, skipped_names, report)
+    all_env_files = dict.fromkeys([*inputs.env_files, *_service_env_files(services, directory, sources)])
+    return Project(name, directory, document, tuple(all_env_files), skipped)
+
+
+def _text(variables: Variables, name: str) -> str:
+    return "".join(part.text for part in variables.get(name, ()))
+
+
+def _list(variables: Variables, name: str) -> list[str]:
+    return [word.strip() for word in _text(variables, name).split(",") if word.strip()]
+
+
+def _read_variables(paths: list[Path], shell: Variables, sources: Sources) -> dict[str, tuple[Part, ...]]:
+    """The shell overrides the files, and a later file overrides an earlier one."""
+    variables: dict[str, tuple[Part, ...]] = {}
+    for path in paths:
+        text, file = sources.text(path) or "", sources.display_name(path)
+        assigned = parse_env_file(text, file, sources.report, outer=shell, earlier=variables)
+        variables.update((name, value.parts) for name, value in assigned.items())
+    return {**variables, **shell}
+
+
+def _project_name(
+    flag: str | None, documents: list[Mapping], variables: Variables, directory: Path, start: Location, report: Report
+) -> str:
+    """A name from the flag or the variable must be valid. A name from a file or the directory is made valid."""
+    if name := flag or _text(variables, NAME_VARIABLE):
+        if not PROJECT_NAME.fullmatch(name):
+            subject = f'project name "{flag}"' if flag else NAME_VARIABLE
+            rule = "use lowercase letters, digits, - and _, and start with a letter or digit"
+            report.error(start, (), f"invalid {subject}: {rule}")
+        return name
+    written = [node for document in documents if value_of(node := find(document, "name")) and node]
+    candidates = [value_of(interpolate(node, variables, report, ("name",))) for node in written[-1:]]
+    for candidate in (*candidates, directory.name):
+        if name := re.sub("[^a-z0-9_-]", "", str(candidate or "").lower()).lstrip("_-"):
+            return name
+    report.error(start, (), f'cannot derive a project name from the directory "{directory}"; pass --name')
+    return ""
+
+
+def _skipped_services(services: Node, active: Sequence[str]) -> Iterator[SkippedService]:
+    for name, service in entries_of(services).items():
+        profiles = tuple(str(value_of(profile)) for profile in items_of(find(service, "profiles")))
+        if profiles and "*" not in active and not set(profiles) & set(active):
+            yield SkippedService(name, profiles, service.location)
+
+
+def _service_env_files(services: Node, directory: Path, sources: Sources) -> Iterator[Path]:
+    """Include the files of skipped services, which are just as confidential."""
+    for service in entries_of(services).values():
+        for entry in items_of(find(service, "env_file")):
+            path = sources.resolve(directory, str(value_of(find(entry, "path"))))
+            if sources.exists(path):
+                yield path
