@@ -55,13 +55,15 @@ def inline_files(document: Document, source: str) -> list[LocalBlob]:
             if not (isinstance(entry, dict) and "from" in entry):
                 continue
             field, local = join_path(files_field, name), entry["from"]
-            rest = {key: value for key, value in entry.items() if key != "from"}
+            rest = {key: value for key, value in entry.items() if key not in ("from", "upload")}
+            if not isinstance(upload := entry.get("upload", False), bool):
+                raise BadFile(f"{field}.upload", "expected true or false")
             if other := next((key for key in ("text", "blob") if key in rest), None):
                 raise BadFile(field, f"has both {other} and from; remove one of them")
             path = _locate(directory, local, f"{field}.from")
             if name == ROOT and path.is_file():
                 raise BadFile(f"{field}.from", f'"{local}" must be a directory, because "." is the job directory')
-            text = _read_text(path, local, f"{field}.from", limit)
+            text = NotText("has upload: true") if upload else _read_text(path, local, f"{field}.from", limit)
             if isinstance(text, str):
                 files[name] = {"text": text, **rest} if rest else text
             elif rest.get("fill") or "each" in rest:

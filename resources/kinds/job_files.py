@@ -32,6 +32,9 @@ class FileSource(Frozen):
     from_: Annotated[Text | None, Field(alias="from")] = None
     """A file or directory in the manifest's directory or below it. `rmctl apply`, `diff` and `plan` replace it with
     `text` for a small text file, and otherwise with `blob`; the server does not accept this field."""
+    upload: Bool | None = None
+    """With `from`, send even a small text file as a blob, which keeps its executable bit and does not count toward the
+    size limit for text. The server does not accept this field."""
     blob: Text | None = None
     """The digest of an uploaded directory or file, such as `sha256:…`."""
     text: Text | None = None
@@ -58,6 +61,8 @@ class FileSource(Frozen):
     def _one_source(self) -> FileSource:
         if self.from_ is not None:
             raise InvalidField("from", "only `rmctl apply`, `diff` and `plan` read files; send text instead")
+        if self.upload is not None:
+            raise InvalidField("upload", "requires from")
         if (self.secret is None) != (self.key is None):
             raise ValueError("secret and key must be set together")
         if sum(source is not None for source in (self.text, self.secret, self.blob)) != 1:

@@ -44,6 +44,17 @@ def test_from_is_replaced_with_the_file_contents(tmp_path: Path, source: str, ex
     assert load_files(tmp_path, source) == {"conf/site.conf": expected}
 
 
+def test_upload_makes_a_small_text_file_a_blob(tmp_path: Path) -> None:
+    (tmp_path / "run.sh").write_text("exit\n", encoding="utf-8")
+    blob = {"blob": Archive(tmp_path / "run.sh", "run.sh").digest}
+    assert load_files(tmp_path, "{from: run.sh, upload: true}") == {"conf/site.conf": blob}
+    assert load_files(tmp_path, "{from: run.sh, upload: false}") == {"conf/site.conf": "exit\n"}
+    with pytest.raises(BadManifest, match="upload: expected true or false"):
+        load_files(tmp_path, "{from: run.sh, upload: 1}")
+    with pytest.raises(BadManifest, match=ONLY_TEXT):
+        load_files(tmp_path, "{from: run.sh, upload: true, fill: true}")
+
+
 @pytest.mark.parametrize("name", ["src", "src/binary", "src/latin", "src/large"])
 def test_anything_but_a_small_text_file_becomes_a_blob(tmp_path: Path, name: str) -> None:
     (tmp_path / "src").mkdir()

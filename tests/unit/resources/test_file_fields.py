@@ -64,6 +64,7 @@ def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -
             ".fill",
             "requires text; secret values are written verbatim",
         ),
+        ({"text": "a", "upload": True}, ".upload", "requires from"),
         ({"from": "./a"}, ".from", "only `rmctl apply`, `diff` and `plan` read files; send text instead"),
         ({"text": 5}, ".text", "expected a string, got 5; put it in quotes"),
         ("a\0b", "", "must not contain a null character"),
