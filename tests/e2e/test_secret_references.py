@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
@@ -42,6 +44,22 @@ spec:
 """
 
 
+def files_with_password(fleet: Fleet) -> list[Path]:
+    needle = PASSWORD[:24].encode()
+    return [path for path in fleet.directory.rglob("*") if path.is_file() and needle in path.read_bytes()]
+
+
+def await_probe_of_restarted_agent(fleet: Fleet, *flags: str) -> None:
+    """The probes create `probed` only if they receive the password. One may still be running after the kill."""
+    fleet.agents["mybox"].popen.kill()
+    fleet.agents["mybox"].popen.wait()
+    fleet.restart_agent("mybox", *flags)
+    (probed,) = fleet.directory.rglob("probed")
+    for _ in range(2):
+        probed.unlink()
+        until(probed.exists)
+
+
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Fleet]:
     with a_fleet() as fleet:
@@ -60,13 +78,8 @@ def test_references_are_filled_once_and_only_masked_secrets_are_hidden(shop: Fle
 
 
 def test_a_restarted_agent_fills_the_probe_without_reading_the_value_from_disk(shop: Fleet) -> None:
-    shop.restart_agent("mybox")
-    (probed,) = shop.directory.rglob("probed")
-    probed.unlink()
-    until(probed.exists)
-    needle = PASSWORD[:24].encode()
-    holders = [path for path in shop.directory.rglob("*") if path.is_file() and needle in path.read_bytes()]
-    assert holders == [shop.directory / "secrets" / "default" / "shop.json"]
+    await_probe_of_restarted_agent(shop)
+    assert files_with_password(shop) == [shop.directory / "secrets" / "default" / "shop.json"]
 
 
 def test_a_new_revision_restarts_only_the_job_that_names_it(shop: Fleet) -> None:
@@ -90,3 +103,39 @@ def test_a_misplaced_reference_is_rejected(shop: Fleet, entry: str, error: str) 
     job = f"{{jobName: main, secretEnv: {{HOST: {{secret: shop, key: host}}}}, {entry}}}"
     result = shop.rmctl("apply", "-f", "-", stdin=f"bundleId: wrong\njobs: [{job}]")
     assert (result.code, f"spec.jobs[0].{error}" in result.err) == (2, True), result.err
+
+
+CONTAINERS = """\
+bundleId: boxed
+jobs:
+  - jobName: db
+    image: IMAGE
+    command: [sh, -c, 'test "$0" = "$PASSWORD" && exec busybox sleep 1000', "${env.PASSWORD}"]
+    secretEnv: {PASSWORD: {secret: shop, key: password}}
+    readiness: {exec: [sh, -c, 'test "$0" = "$PASSWORD" && : >/rmctl/probed', "${env.PASSWORD}"], periodSeconds: 0.2}
+    stopGraceSeconds: 0
+  - jobName: typo
+    image: IMAGE
+    command: ["${env.PASSWORD}"]
+    secretEnv: {PASSWORD: {secret: shop, key: password, mask: false}}
+    requirements: {onRuntimeFailure: drop, essential: false}
+"""
+
+
+@pytest.mark.needs(*CONTAINER_PROGRAMS)
+def test_a_container_gets_the_value_and_an_engine_error_does_not_quote_it(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    with an_engine(tmp_path_factory.mktemp("site")) as site, a_fleet() as fleet:
+        image, engine = f"{site.registry}/shell:1", ("--engine", f"unix:{site.socket}")
+        site.push_shell(image)
+        fleet.server()
+        fleet.agent("mybox", *engine)
+        assert fleet.rmctl("wait", "node/mybox").code == 0
+        assert fleet.rmctl("secret", "set", "shop", "password", stdin=PASSWORD).code == 0
+        assert fleet.rmctl("apply", "-f", "-", stdin=CONTAINERS.replace("IMAGE", image)).code == 0
+        assert fleet.rmctl("wait", "job/boxed/primary/db").code == 0
+        reason = ("get", "job/boxed/primary/typo", "-o", "jsonpath={.status.lastExit.reason}")
+        until(lambda: "***" in fleet.rmctl(*reason).out)
+        await_probe_of_restarted_agent(fleet, *engine)
+        assert files_with_password(fleet) == [fleet.directory / "secrets" / "default" / "shop.json"]
