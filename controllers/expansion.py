@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import pairwise
@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from rmctl.controllers.array_rules import array_problems
 from rmctl.controllers.gang_rules import gang_conflicts, gang_fields
 from rmctl.controllers.members import member_document, probe_problem
+from rmctl.controllers.replica_rules import replica_conflicts, replica_fields, separation_problems, sharing_entries
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
@@ -58,6 +59,8 @@ PROCESS_FIELDS = {
     "restarted_at",
     "node",
     "gang_size",
+    "network",
+    "bundle_volumes",
 }
 FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """The failure policy fields. Changing them does not restart a running instance."""
@@ -123,7 +126,10 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
         probe_error = probe_problem(entry, merged[index])
         if probe_error is not None:
             errors.append(FieldError(f"spec.jobs[{index}].{probe_error[0]}", probe_error[1]))
-    rules = _Rules(*_rules_of_jobs(spec))
+    sharing = sharing_entries(spec, merged)
+    rules = _rules_of_jobs(spec, sharing)
+    if sharing:
+        merged = [{**work, **replica_fields(spec, merged, index)} for index, work in enumerate(merged)]
     expected = [
         job
         for role in ROLES[: spec.replica_count]
@@ -137,10 +143,11 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
     errors += [
         FieldError(f"spec.jobs[{job.entry}].{field}", problem)
         for job in expected
+        if job.spec.tasks is None or not job.spec.shares_replica  # `replica_conflicts` has rejected such an array
         for field, problem in array_problems(job.spec, job.texts_with_references())
     ]
     ports = {job.key.job: job.spec.requirements.host_ports for job in expected}
-    errors += problems(spec, ports, rules.together)
+    errors += list(separation_problems(spec, sharing)) or problems(spec, ports, rules.together, sharing)
     if errors:
         raise Invalid(list(dict.fromkeys(errors)))
     return tuple(expected)
@@ -220,13 +227,13 @@ class _Rules(NamedTuple):
     separate: Mapping[str, frozenset[str]]
 
 
-def _rules_of_jobs(spec: BundleSpec) -> _Rules:
-    """Expand entry rules into job rules. An entry's jobs share a node only if a rule names the entry."""
+def _rules_of_jobs(spec: BundleSpec, sharing: Sequence[str]) -> _Rules:
+    """Expand entry rules into job rules. An entry's jobs share a node only if it is in a group or in `sharing`."""
     members = {entry.job_name: entry.members for entry in spec.jobs}
-    joined, separated = groups(spec), separated_jobs(spec)
+    joined, separated = groups(spec, sharing), separated_jobs(spec)
     together, separate = {}, {}
     for name, entry_jobs in members.items():
-        shared = _members_of(joined[name], members) if len(joined[name]) > 1 else frozenset()
+        shared = _members_of(joined[name], members) if len(joined[name]) > 1 or name in sharing else frozenset()
         others = _members_of(separated[name], members)
         together.update({job: shared | {job} for job in entry_jobs})
         separate.update({job: others - {job} for job in entry_jobs})
@@ -282,7 +289,7 @@ def _job(
         *_without_image(parsed),
         *_misplaced_files(parsed),
         *_never_completing(parsed),
-        *gang_conflicts(parsed),
+        *(list(replica_conflicts(parsed)) or gang_conflicts(parsed)),
     ]
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
     labels = {
@@ -435,13 +442,14 @@ def _normalize_value(value: Any) -> Any:
             return value
 
 
-def groups(spec: BundleSpec) -> dict[str, frozenset[str]]:
+def groups(spec: BundleSpec, sharing: Sequence[str] = ()) -> dict[str, frozenset[str]]:
     """Return each job's co-location group, including the job itself, keyed by job name.
 
     `coLocateWith` is symmetric and transitive. `sameNodeDefault` groups the entries that have no placement rule.
+    `sharing` lists the entries that share the replica's network or volumes.
     """
     members = {entry.job_name: frozenset({entry.job_name}) for entry in spec.jobs}
-    for first, second in _colocated_pairs(spec):
+    for first, second in _colocated_pairs(spec, sharing):
         joined = members[first] | members[second]
         members.update(dict.fromkeys(joined, joined))
     return members
@@ -455,19 +463,22 @@ def separated_jobs(spec: BundleSpec) -> dict[str, frozenset[str]]:
 
 
 def problems(
-    spec: BundleSpec, ports: Mapping[str, tuple[str, ...]], together: Mapping[str, frozenset[str]]
+    spec: BundleSpec,
+    ports: Mapping[str, tuple[str, ...]],
+    together: Mapping[str, frozenset[str]],
+    sharing: Sequence[str],
 ) -> Iterator[FieldError]:
     """Report unsatisfiable rules: co-located jobs that must also be separated, or that request the same port.
 
     `ports` maps each job to its host ports, including inherited ones. `together` maps each job to its co-located jobs.
     """
-    joined = groups(spec)
+    joined = groups(spec, sharing)
     earlier: list[str] = []
     for index, entry in enumerate(spec.jobs):
         shared = joined[entry.job_name]
         for other in entry.separate_from:
             if other in shared and (other != entry.job_name or (entry.count > 1 and len(shared) > 1)):
-                chain = " → ".join(_chain(spec, entry.job_name, other))
+                chain = " → ".join(_chain(spec, sharing, entry.job_name, other))
                 yield FieldError(f"spec.jobs[{index}].separateFrom", f'"{other}" shares a node with this job: {chain}')
         for job in entry.members:
             holders = {
@@ -480,7 +491,8 @@ def problems(
             earlier.append(job)
 
 
-def _colocated_pairs(spec: BundleSpec) -> Iterator[tuple[str, str]]:
+def _colocated_pairs(spec: BundleSpec, sharing: Sequence[str]) -> Iterator[tuple[str, str]]:
+    yield from pairwise(sharing)
     for entry in spec.jobs:
         for other in entry.co_locate_with:
             yield entry.job_name, other
@@ -489,10 +501,10 @@ def _colocated_pairs(spec: BundleSpec) -> Iterator[tuple[str, str]]:
         yield from pairwise(unconstrained)
 
 
-def _chain(spec: BundleSpec, start: str, end: str) -> list[str]:
+def _chain(spec: BundleSpec, sharing: Sequence[str], start: str, end: str) -> list[str]:
     """Return the shortest chain of co-location rules between two jobs, for use in error messages."""
     neighbours: dict[str, list[str]] = {}
-    for first, second in _colocated_pairs(spec):
+    for first, second in _colocated_pairs(spec, sharing):
         neighbours.setdefault(first, []).append(second)
         neighbours.setdefault(second, []).append(first)
     paths = [[start]]

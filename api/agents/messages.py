@@ -37,10 +37,11 @@ from rmctl.controllers.providers.agent_commands import (
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
 from rmctl.resources.kinds.job_gang import gang_variables
 from rmctl.resources.labels import pair_problem
-from rmctl.resources.names import capability_problem, label_problem
+from rmctl.resources.names import JobKey, capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
@@ -341,7 +342,16 @@ def _start(command: StartJob) -> wire.Start:
         time_limit_seconds=spec.time_limit_seconds or 0,
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),
+        private_network=_private_network(command.spec),
     )
+
+
+def _private_network(spec: JobSpec) -> wire.PrivateNetwork | None:
+    members = [
+        wire.NetworkMember(job=JobKey(spec.bundle, spec.role, job).wire, names=names)
+        for job, names in spec.host_names.items()
+    ]
+    return wire.PrivateNetwork(replica=f"{spec.bundle}.{spec.role}", members=members) if members else None
 
 
 def _read_output(command: ReadOutput) -> wire.ReadOutput:

@@ -49,6 +49,7 @@ PLACEMENT_FIELDS = {
     "images",
     "node",
     "peers",
+    "data_node",
     "placing_stopped",
     "history_generation",
     "image_digest",

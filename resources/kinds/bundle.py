@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, REFUSED_FIELDS, JobEntry
+from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, REFUSED_FIELDS, JobEntry, VolumeNames
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
@@ -71,6 +71,12 @@ class BundleSpec(Spec):
     placed so as to violate as few as possible, and the `ResilienceDegraded` condition lists the violations."""
     intra_replica_placement: IntraReplicaPlacement = IntraReplicaPlacement()
     """Placement of a replica's jobs relative to each other."""
+    network: Literal["private"] | None = None
+    """`private` runs all jobs of a replica on one node. Containers that do not set `container.network` share a network
+    on which their job names are host names, and only `requiredHostPorts` are published."""
+    volumes: VolumeNames = ()
+    """Volumes that belong to the replica rather than to one job. The jobs that mount them share their data, and run on
+    one node. Removing a name deletes its volume."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
     """Pending jobs with a higher priority are scheduled first. Priority neither preempts running jobs nor reserves
     capacity: a smaller job that fits is scheduled ahead of one that does not."""

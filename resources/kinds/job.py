@@ -82,6 +82,16 @@ class JobSpec(Work, Spec):
     """All jobs in the replica that share this job's node, directly or transitively."""
     separate_from: Names = ()
     """All jobs in the replica that must not share this job's node, regardless of which entry declares the rule."""
+    network: Literal["private"] | None = None
+    """The bundle's `network`."""
+    host_names: dict[Text, tuple[Text, ...]] = Field(default_factory=dict)
+    """The host names of every job on the replica's private network, by job name. Empty if this job is not on it."""
+    bundle_volumes: Names = ()
+    """The bundle's `volumes` that the job mounts."""
+    volume_ids: dict[Text, Text] = Field(default_factory=dict)
+    """The ID of each of `bundleVolumes`, from the bundle's status."""
+    data_node: Text | None = None
+    """The node that holds the replica's data, from the bundle's status."""
     exclusive: Bool = False
     """The value of the entry's `exclusive` field."""
     single_use: Bool = False
@@ -150,6 +160,25 @@ class JobSpec(Work, Spec):
         return self.run_to_completion or self.is_cron or is_batch
 
     @property
+    def shares_replica(self) -> bool:
+        """Whether the job shares a network or a volume with its replica, and therefore runs on the replica's node."""
+        return self.network is not None or bool(self.bundle_volumes)
+
+    @property
+    def own_volumes(self) -> tuple[str, ...]:
+        """The named volumes that belong to this job rather than to its replica."""
+        names = () if self.container is None else self.container.named_volumes
+        return tuple(name for name in names if name not in self.bundle_volumes)
+
+    @property
+    def keeps_data(self) -> bool:
+        """Whether the job stores data that ties it to its node: a volume, or a directory under `network: private`."""
+        container = self.container
+        return container is not None and (
+            container.has_named_volumes or (self.network is not None and container.has_writable_directory)
+        )
+
+    @property
     def is_placed_early(self) -> bool:
         """Whether the job is placed before its dependencies are met, because other jobs cannot start until it is."""
         return (self.address_in_use and self.tasks is None) or bool(self.co_locate_with)
@@ -166,6 +195,8 @@ class JobSpec(Work, Spec):
         return any(
             (
                 self.container is not None and self.container.has_options,
+                self.container is not None and self.container.has_read_only_volume,
+                self.shares_replica,
                 any(not variable.mask for variable in self.secret_env.values()),
                 any(not file.mask for file in self.files.values()),
                 self.secret_env and self.referenced_secrets,
@@ -626,6 +657,8 @@ class JobStatus(Status):
     """The node that has pre-pulled the image for the next run. Cleared once that run is scheduled."""
     data_node: str | None = None
     """The node that holds the job's named volumes. The job cannot run on any other node."""
+    shares_replica: bool = False
+    """Whether the current run uses the replica's private network or a bundle volume."""
     history_generation: int = 0
     """The `spec.historyGeneration` that the restart history belongs to."""
     verdict: Verdict | None = None
@@ -694,6 +727,11 @@ class Job(Resource[JobSpec, JobStatus]):
         return ready is not None and ready.reason in WAITING_REASONS
 
     @property
+    def data_node(self) -> str | None:
+        """The node that the job is pinned to because it holds the job's data, or its replica's."""
+        return self.status.data_node or self.spec.data_node
+
+    @property
     def volume_node(self) -> str | None:
         """The node that may hold the only copy of the job's named volumes.
 
@@ -702,7 +740,7 @@ class Job(Resource[JobSpec, JobStatus]):
         status = self.status
         if self.spec.container is None or not self.spec.container.has_named_volumes:
             return None
-        return status.data_node or status.node or (None if status.last_exit is None else status.last_exit.node)
+        return self.data_node or status.node or (None if status.last_exit is None else status.last_exit.node)
 
     @property
     def belongs_to(self) -> str:

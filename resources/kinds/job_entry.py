@@ -38,6 +38,7 @@ from rmctl.resources.substitution import referenced_variables
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
 MAX_JOBS_PER_BUNDLE = 64
 """Maximum number of jobs per bundle replica."""
+MAX_VOLUMES = 256
 VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 RESERVED_ENV = ("RM_", "NORSK_")
@@ -163,8 +164,14 @@ def _volumes(value: dict[str, str]) -> dict[str, str]:
                 raise ValueError(f'"{directory}" must be an absolute path without ".." or ":"')
         if path.rstrip("/") in ("", JOB_DIRECTORY, SOCKET_DIRECTORY):
             raise ValueError(f'"{path}" is reserved; mount the volume at a different path')
-        if not source.startswith("/") and not VOLUME.fullmatch(source):
+        if not source.startswith("/") and not VOLUME.fullmatch(split_mode(source)[0]):
             raise ValueError(f'"{source}" must be a directory such as /srv/data, or a volume name (a-z, 0-9, - and _)')
+    return value
+
+
+def _volume_name(value: str) -> str:
+    if not VOLUME.fullmatch(value):
+        raise ValueError(f'"{value}" must be up to 63 of a-z, 0-9, - and _, and start and end with a letter or digit')
     return value
 
 
@@ -181,6 +188,9 @@ Environment = Annotated[dict[Text, PlainText], AfterValidator(_environment)]
 Port = Annotated[Text, AfterValidator(_port)]
 Ports = Annotated[tuple[Port, ...], AfterValidator(_distinct_ports)]
 Names = Annotated[tuple[Text, ...], AfterValidator(_distinct)]
+VolumeNames = Annotated[
+    tuple[Annotated[Text, AfterValidator(_volume_name)], ...], AfterValidator(_distinct), Field(max_length=MAX_VOLUMES)
+]
 Capabilities = Annotated[tuple[Annotated[Text, AfterValidator(_capability)], ...], AfterValidator(_distinct)]
 Cores = Annotated[Count, Field(le=100_000)]
 Memory = Annotated[Count, Field(le=MAX_MEMORY_MIB)]
@@ -274,7 +284,8 @@ class Container(Frozen):
     """The user to run as, or `USER:GROUP`, by name or number. Defaults to the image's user."""
     volumes: Annotated[dict[Text, Text], AfterValidator(_volumes)] = Field(default_factory=dict)
     """Mounts, keyed by the absolute path in the container. A value is either a volume name, which ties the job to the
-    node that holds the volume, or a host directory that the agent shares with `--share`."""
+    node that holds the volume, or a host directory that the agent shares with `--share`. The suffix `:ro` makes either
+    read-only. A volume belongs to the job, unless the bundle lists its name in `volumes`."""
     aliases: Aliases = ()
     """Additional host names of the job on its bundle's private network."""
     hostname: HostName | None = None
@@ -335,7 +346,17 @@ class Container(Frozen):
 
     @property
     def named_volumes(self) -> tuple[str, ...]:
-        return tuple(source for source in self.volumes.values() if not source.startswith("/"))
+        """The distinct names of the mounted volumes, without `:ro`."""
+        sources = (split_mode(source)[0] for source in self.volumes.values())
+        return tuple(dict.fromkeys(source for source in sources if not source.startswith("/")))
+
+    @property
+    def has_read_only_volume(self) -> bool:
+        return any(not source.startswith("/") and split_mode(source)[1] for source in self.volumes.values())
+
+    @property
+    def has_writable_directory(self) -> bool:
+        return any(source.startswith("/") and not split_mode(source)[1] for source in self.volumes.values())
 
 
 class Schedule(Frozen):

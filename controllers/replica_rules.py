@@ -1,0 +1,79 @@
+"""The job fields that follow from a bundle's `network` and `volumes`, and the settings that they exclude."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.records.images import split_mode
+from rmctl.resources.validation import FieldError
+
+PRIVATE = "network: private"
+
+
+def sharing_entries(spec: BundleSpec, merged: Sequence[Document]) -> tuple[str, ...]:
+    """Return the entries that share the replica's network or volumes, and therefore its node.
+
+    `merged` holds each entry merged with its template.
+    """
+    entries = zip(spec.jobs, merged, strict=True)
+    return tuple(entry.job_name for entry, work in entries if spec.network or _mounted_volumes(spec, work))
+
+
+def replica_fields(spec: BundleSpec, merged: Sequence[Document], index: int) -> Document:
+    """Return the fields that the bundle's `network` and `volumes` set in the jobs of one entry."""
+    fields = {
+        "network": spec.network,
+        "hostNames": _host_names(spec, merged) if _joins_network(spec, merged[index]) else None,
+        "bundleVolumes": _mounted_volumes(spec, merged[index]),
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+def _mounted_volumes(spec: BundleSpec, work: Document) -> list[str]:
+    sources = work.get("container", {}).get("volumes", {}).values()
+    return sorted({split_mode(source)[0] for source in sources}.intersection(spec.volumes))
+
+
+def _joins_network(spec: BundleSpec, work: Document) -> bool:
+    return spec.network is not None and "image" in work and "network" not in work.get("container", {})
+
+
+def _host_names(spec: BundleSpec, merged: Sequence[Document]) -> dict[str, list[str]]:
+    return {
+        job: list(dict.fromkeys((job, entry.job_name, *work.get("container", {}).get("aliases", ()))))
+        for entry, work in zip(spec.jobs, merged, strict=True)
+        if _joins_network(spec, work)
+        for job in entry.members
+    }
+
+
+def replica_conflicts(spec: JobSpec) -> Iterator[tuple[str, str]]:
+    """Yield (field, error) for each setting of a job that cannot work with, or without, a shared network or volume."""
+    if spec.network is None and spec.container is not None and spec.container.aliases:
+        yield "container.aliases", f"requires {PRIVATE} in the bundle's spec"
+    if spec.network is not None and spec.migration_strategy != "stopThenStart":
+        problem = f"cannot be combined with {PRIVATE}, whose jobs all stop before they move; use stopThenStart"
+        yield "migrationStrategy", f'"{spec.migration_strategy}" {problem}'
+    if spec.shares_replica:
+        feature = PRIVATE if spec.network else f'the bundle volume "{spec.bundle_volumes[0]}"'
+        problem = f"cannot be combined with {feature}, which keeps the jobs on one node; use a separate bundle"
+        yield from ((field, problem) for field, value in (("tasks", spec.tasks), ("gang", spec.gang_size)) if value)
+
+
+def separation_problems(spec: BundleSpec, sharing: Sequence[str]) -> Iterator[FieldError]:
+    """Report `separateFrom` between entries that share the replica's node, and `node` fields that disagree."""
+    cause = f"{PRIVATE} keeps all jobs" if spec.network else "jobs that mount a bundle volume run"
+    pinned = next((entry for entry in spec.jobs if entry.job_name in sharing and entry.node is not None), None)
+    for index, entry in enumerate(spec.jobs):
+        if entry.job_name not in sharing:
+            continue
+        for other in entry.separate_from:
+            if other in sharing and (other != entry.job_name or entry.count > 1):
+                problem = f'cannot be separated from "{other}": {cause} on one node'
+                yield FieldError(f"spec.jobs[{index}].separateFrom", problem)
+        if pinned is not None and entry.node not in (None, pinned.node):
+            problem = f'"{entry.node}" differs from the node of "{pinned.job_name}", "{pinned.node}"'
+            yield FieldError(f"spec.jobs[{index}].node", f"{problem}: {cause} on one node")
