@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from asyncio import CancelledError, InvalidStateError, current_task
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -198,7 +198,8 @@ class Session:
         self._welcome = welcome
         self._acknowledge_heartbeat(0)
         self._on_welcome(welcome)
-        self._acknowledge_reports(welcome.report_seq)
+        listed_alive = {instance.instance_id for instance in self._hello.instances if instance.state != wire.EXITED}
+        self._acknowledge_reports(welcome.report_seq, unstored=listed_alive)
         self._parts.tails.rewind()
         self._parts.outbox.rewind(welcome.report_seq)
         for instance in set(welcome.superseded) - self._parts.supervisor.orphans:
@@ -249,10 +250,13 @@ class Session:
             except OSError as error:
                 log.warning("cannot write the fence; jobs with onDisconnect: stop will be stopped", error=str(error))
 
-    def _acknowledge_reports(self, seq: int) -> None:
-        """Drop the stored reports without waiting for the disk, which would delay the heartbeats' acknowledgements."""
+    def _acknowledge_reports(self, seq: int, *, unstored: Container[str] = ()) -> None:
+        """Drop the stored reports without waiting for the disk, which would delay the heartbeats' acknowledgements.
+
+        A Hello replaces the reports before it. `unstored` holds the instances whose exit it has left out, if any.
+        """
         reports = map(instance_of, self._parts.journal.acknowledge(seq))
-        if exited := [facts.id for facts in reports if not facts.alive]:
+        if exited := [facts.id for facts in reports if not facts.alive and facts.id not in unstored]:
             self._work.start_soon(supervised, self._parts.supervisor.acknowledge_exits, exited)
 
 

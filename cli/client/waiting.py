@@ -193,6 +193,8 @@ class WaitTracker:
         if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
             text = f"{title(document)} is stalled ({stall.get('reason')}): {stall.get('message', '')}"
             raise Stalled(text.rstrip(": "), hint=f"rmctl why {title(document)}")
+        if self.goal == COMPLETED and is_in_broken_bundle(document):
+            raise Stalled(f"{title(document)} {ready(document).message}", hint=f"rmctl why {title(document)}")
 
     def timeout_error(self, seconds: float) -> CliError:
         """Build the timeout error, which describes the first pending target."""
@@ -230,6 +232,11 @@ def stalled_condition(document: Document) -> Document:
     stall = condition(document, "Stalled")
     current = stall.get("status") == "True" and not is_status_stale(document) and _is_current(stall, document)
     return stall if current else {}
+
+
+def is_in_broken_bundle(document: Document) -> bool:
+    """Return True for a job that will not be scheduled. Only its bundle and the job that broke it are Stalled."""
+    return document.get("kind") == JOB.name and ready(document).reason == "Broken" and not is_status_stale(document)
 
 
 def paused_rollouts(document: Document) -> list[str]:

@@ -76,20 +76,22 @@ def project_table(pools: Sequence[Document]) -> list[Row]:
     rows: list[Row] = [("PROJECT", "POOL", "SHARE", "WEIGHT", "GPUS", "VCPU", "MEMORY", "QUEUED")]
     for pool in sorted(pools, key=_name):
         projects = (status(pool).get("queue") or {}).get("projects") or ()
-        for project in sorted(projects, key=lambda project: (-_number(project.get("share")), project["name"])):
-            rows.append(  # noqa: PERF401
-                (
-                    str(project["name"]),
-                    _name(pool),
-                    f"{_number(project.get('share')):.0%}",
-                    str(integer(project.get("weight"))),
-                    _against_limit(project, "gpu"),
-                    _against_limit(project, "vcpu"),
-                    f"{_against_limit(project, 'memoryMiB')} MiB",
-                    str(integer(project.get("queuedJobs"))),
-                )
-            )
+        by_share = sorted(projects, key=lambda project: (-_number(project.get("share")), project["name"]))
+        rows += [_project_row(project, pool) for project in by_share]
     return rows
+
+
+def _project_row(project: Document, pool: Document) -> Row:
+    return (
+        str(project["name"]),
+        _name(pool),
+        f"{_number(project.get('share')):.0%}",
+        str(integer(project.get("weight"))),
+        _against_limit(project, "gpu"),
+        _against_limit(project, "vcpu"),
+        f"{_against_limit(project, 'memoryMiB')} MiB",
+        str(integer(project.get("queuedJobs"))),
+    )
 
 
 def _against_limit(project: Document, resource: str) -> str:

@@ -13,6 +13,7 @@ def upgrade() -> None:
     _create_array_tables()
     _create_blob_tables()
     _create_usage_tables()
+    op.add_column("generations", sa.Column("reason", sa.Text(), nullable=True))
 
 
 def _create_array_tables() -> None:

@@ -85,6 +85,7 @@ generations = Table(
     Column("undone_at", Double),
     Column("guard", Text),
     Column("images", Text),
+    Column("reason", Text),
 )
 undo_guards = Table(
     "undo_guards",

@@ -39,7 +39,8 @@ class Generation:
     """One recorded version of a resource's spec.
 
     `owners` holds this spec's `applied` rows, by manager. `repeats` is the generation whose spec an undo restored.
-    `problem` explains why the generation was not ready when the next one replaced it.
+    `problem` explains why the generation was not ready when the next one replaced it, and `reason` is that
+    condition's reason.
     """
 
     number: int
@@ -54,6 +55,7 @@ class Generation:
     undone_at: float | None
     images: tuple[ImagePin, ...] = ()
     """Newest first. A template change can give an entry a new image version within the same generation."""
+    reason: str = ""
 
 
 class Deleted(NamedTuple):
@@ -74,6 +76,7 @@ _close = prepared(
         set_={
             "applied": _put.excluded.applied,
             "problem": _put.excluded.problem,
+            "reason": _put.excluded.reason,
             "ready_at": func.coalesce(table.c.ready_at, _put.excluded.ready_at),
         },
     )
@@ -138,6 +141,7 @@ def close(tx: Tx, old: AnyResource) -> None:
     """
     if old.ref.kind in WITHOUT_HISTORY:
         return
+    obstacle = _find_obstacle(old)
     tx.defer(
         _close,
         {
@@ -147,18 +151,24 @@ def close(tx: Tx, old: AnyResource) -> None:
             "at": old.created_at if old.generation == 1 else None,
             "ready_at": ready_since(old),
             "problem": problem(old),
+            "reason": None if obstacle is None else obstacle.reason,
         },
     )
 
 
 def problem(resource: AnyResource) -> str:
     """Return why the resource is not ready with its current spec, or "" if it is ready or the reason is unknown."""
+    obstacle = _find_obstacle(resource)
+    return "" if obstacle is None else obstacle.message
+
+
+def _find_obstacle(resource: AnyResource) -> conditions.Condition | None:
     for name, bad in (("Stalled", "True"), ("Ready", "False")):
         condition = conditions.find(resource.status.conditions, name)
         current = condition is not None and condition.observed_generation == resource.generation
         if condition is not None and current and condition.status == bad and condition.reason != "Deleting":
-            return condition.message
-    return ""
+            return condition
+    return None
 
 
 def record_readiness(tx: Tx, old: AnyResource, new: AnyResource) -> None:
@@ -246,6 +256,7 @@ def _read(rows: Any) -> Iterator[Generation]:
             row.undone_by,
             row.undone_at,
             _pins(row.images),
+            row.reason or "",
         )
 
 

@@ -19,6 +19,8 @@ from tests.support.fleet import Fleet, Process, a_fleet
 from tests.support.waiting import until
 
 NODES = ("n1", "n2")
+GATES = ("300", "650", "1000", "1350", "1700")
+"""Each of these tasks waits for its file, so that something is killed in the middle of a batch."""
 
 
 class Lab:
@@ -48,9 +50,11 @@ class Lab:
     def tasks(self, name: str, query: str = "") -> Any:
         return self.get(f"/apis/rmctl/v1/jobs/{name}.primary.sweep/tasks?{query}").json()
 
-    def kill_and_restart(self, *names: str) -> None:
+    def kill(self, *names: str) -> None:
         for name in names:
             kill(self.agents.get(name, self.server))
+
+    def restart(self, *names: str) -> None:
         if "server" in names:
             self.server = self.fleet.server(*self._flags)
         for name in self.agents.keys() & names:
@@ -114,22 +118,28 @@ def test_restart_failed_runs_only_the_failed_task_with_the_corrected_spec(lab: L
 
 
 def test_a_killed_shim_loses_only_the_task_that_it_was_running(lab: Lab, tmp_path: Path) -> None:
-    shim = tmp_path / "shim"
-    script = f"test $RM_TASK_INDEX != 3 || {{ echo $PPID > {shim}; exec sleep 99; }}"
+    starts, shim = tmp_path / "starts", tmp_path / "shim"
+    script = f"echo $RM_TASK_INDEX >> {starts}; test $RM_TASK_INDEX != 3 || {{ echo $PPID > {shim}; exec sleep 99; }}"
     lab.submit("lossy", script, tasks=10, requirements={"onRuntimeFailure": "drop"})
     psutil.Process(int(until(lambda: lines(shim))[0])).kill()
     lab.rmctl("wait bundle/lossy --for=completed", code=8)
     assert [task["result"] for task in lab.tasks("lossy")["items"]] == [*["exit 0"] * 3, "Lost", *["exit 0"] * 6]
+    assert sorted(lines(starts)) == list("0123456789")
     lab.rmctl("delete bundle/lossy")
 
 
 def test_every_task_runs_once_although_the_server_and_the_agents_are_killed(lab: Lab, tmp_path: Path) -> None:
     starts = tmp_path / "starts"
-    lab.submit("many", f"echo $RM_TASK_INDEX >> {starts}", tasks=2000)
-    victims = [("server",), ("n1",), ("server", "n2"), NODES, ("server", *NODES)]
-    for number, names in enumerate(victims):
-        until(lambda: len(lines(starts)), lambda started, number=number: started > 100 * number)
-        lab.kill_and_restart(*names)
+    wait = f"until [ -e {tmp_path}/$RM_TASK_INDEX ]; do sleep 0.02; done"
+    script = f"echo $RM_TASK_INDEX >> {starts}; case $RM_TASK_INDEX in {'|'.join(GATES)}) {wait};; esac"
+    lab.submit("many", script, tasks=2000)
+    waiting = set(GATES)
+    for names in (("server",), ("n1",), ("server", "n2"), NODES, ("server", *NODES)):
+        gate = min(until(lambda: waiting.intersection(lines(starts))))
+        lab.kill(*names)
+        waiting.remove(gate)
+        (tmp_path / gate).touch()
+        lab.restart(*names)
     lab.rmctl("wait bundle/many --for=completed")
     assert sorted(map(int, lines(starts))) == list(range(2000))
     lab.rmctl("delete bundle/many")

@@ -243,7 +243,7 @@ async def test_a_restarted_agent_reports_what_happened_while_it_was_down(server:
     assert (outcomes((await finishing.exit()).progress), finishing.started) == ([(2, "exit 0")], [0, 1, 2])
 
 
-async def test_results_that_do_not_fit_in_a_hello_follow_it(server: ScriptedServer) -> None:
+async def test_results_that_do_not_fit_in_a_hello_follow_it_even_after_another_crash(server: ScriptedServer) -> None:
     array = Array.of(server, BLOCK_IN_TASK_1)
     await array.start_slots(a_batch(1, [0]), a_batch(1, [1], last=True))
     await array.progress(1, 1)
@@ -252,9 +252,13 @@ async def test_results_that_do_not_fit_in_a_hello_follow_it(server: ScriptedServ
     os.kill(task, signal.SIGKILL)
     await gone(server.instances[array.id(1)].pid)
     server.received.clear()
-    hello = await server.start_agent(
-        first="from rmctl.agent.server import hello_instances as h; h.MAX_RESULT_BYTES = 0"
-    )
+    postpone = "from rmctl.agent.server import hello_instances as h; h.MAX_RESULT_BYTES = 0"
+    die_early = "from rmctl.agent import main as m; m.Agent._report_postponed_exits = lambda self: None"
+    await server.start_agent(first=f"{postpone}; {die_early}")
+    await array.run(a_batch(1, [0]))  # a round trip, so that the agent has handled the Welcome
+    await server.kill_agent()
+    server.received.clear()
+    hello = await server.start_agent(first=postpone)
     listed = [slot for slot in hello.instances if slot.job_uid == array.start.job_uid]
     assert [(slot.state, slot.progress.batch, outcomes(slot.progress)) for slot in listed] == [
         (wire.RUNNING, 1, []),

@@ -39,11 +39,15 @@ def read_plan() -> Plan:
     parser.add_argument("profiles", nargs="*", metavar="PROFILE", help=f"[default: all] {', '.join(PROFILES)}")
     parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds of each profile, however long that takes")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="run in N processes [default: 1]")
+    parser.add_argument("--postgres", action="store_true", help="store the state in a temporary PostgreSQL server")
     args = parser.parse_args()
     unknown = [name for name in args.profiles if name not in PROFILES]
     if unknown or args.processes < 1:
         parser.error(f"unknown profile {unknown[0]}" if unknown else "--processes: expected at least 1")
-    return Plan(args.first, args.profiles or list(PROFILES), args.seconds, args.seeds, args.processes)
+    supported = [name for name, profile in PROFILES.items() if not (args.postgres and profile.most.full)]
+    if unsupported := [name for name in args.profiles if name not in supported]:
+        parser.error(f"--postgres: profile {unsupported[0]} fills the disk, which is simulated only for SQLite")
+    return Plan(args.first, args.profiles or supported, args.seconds, args.seeds, args.processes, args.postgres)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db.writer import Request
-from tests.simulation.disk import SimStore
 
 if TYPE_CHECKING:
     from tests.simulation.scheduler import SimTask
@@ -20,10 +19,6 @@ DELAYS = (0.0, 0.01, 0.3, None)
 """Notification delays in seconds; None means that it is lost."""
 
 
-class SimSharedStore(SimStore, SharedStore):
-    pass
-
-
 class Cluster:
     """`world.server` points to the server that committed last, because its state is up to date."""
 
@@ -32,10 +27,10 @@ class Cluster:
         self.servers: list[SimServer] = []
         self._hangs_until: dict[object, float] = {}
 
-    def connect(self, server: SimServer) -> SimSharedStore:
+    def connect(self, server: SimServer) -> SharedStore:
         """Open a server's store. The watcher sees each commit once, from the server that committed it."""
         world = self._world
-        store = SimSharedStore(world.disk, server.environment)
+        store = world.disk.shared_store(server.environment)
         store.on_out_of_step = lambda error: world.fail(str(error))
         publish = store.writer._publish
 

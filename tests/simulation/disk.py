@@ -8,11 +8,12 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import Connection, Engine, event
 
 from rmctl.controllers.registry import WATCHES
+from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx
@@ -21,6 +22,9 @@ from rmctl.store.store import Store
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
 from tests.support.stores import bypass_writer
+
+if TYPE_CHECKING:
+    from tests.simulation.postgres_disk import PostgresDisk
 
 T = TypeVar("T")
 SHM = Path("/dev/shm")
@@ -65,14 +69,15 @@ class Publishing:
         self._scheduler.held -= 1
 
 
-class SimStore(Store):
+class Preemptible(Store):
     """A store whose tasks may be preempted before a write.
 
     With a database file, each reader has its own connection and may also be preempted after it takes its snapshot.
     """
 
-    def __init__(self, disk: Disk, environment: Simulated) -> None:
-        super().__init__(disk.engine, environment, WATCHES)
+    def __init__(self, disk: Disk | PostgresDisk, environment: Simulated, /, *arguments: Any, **options: Any) -> None:
+        """`arguments` and `options` are those of the store's class."""
+        super().__init__(*arguments, **options)
         self.publishing = self.writer.publishing = Publishing(disk.scheduler)  # type: ignore[assignment]
         self._disk = disk
         self._inside = Publishing(disk.scheduler)
@@ -102,6 +107,10 @@ class SimStore(Store):
                 for _ in range(self._simulated.random().randrange(1, 12)):
                     self._disk.scheduler.pause()
             yield tx
+
+
+class SimSharedStore(Preemptible, SharedStore):
+    pass
 
 
 class Disk:
@@ -141,8 +150,24 @@ class Disk:
         """A connection for checks outside of the server."""
         return PinnedConnection(self.engine.connect())
 
-    def store(self, environment: Simulated) -> SimStore:
-        return SimStore(self, environment)
+    def store(self, environment: Simulated) -> Preemptible:
+        return Preemptible(self, environment, self.engine, environment, WATCHES)
+
+    def shared_store(self, environment: Simulated) -> SimSharedStore:
+        return SimSharedStore(self, environment, self.engine, environment, WATCHES)
+
+    @contextmanager
+    def committed(self) -> Iterator[Tx]:
+        """Read the committed state from outside the server."""
+        if self.file:
+            with self.snapshot(lambda: self.scheduler.now) as tx:
+                yield tx
+            return
+        self.check_connection.begin(writing=False)
+        try:
+            yield Tx(self.check_connection, self.scheduler.now, writable=False)
+        finally:
+            self.check_connection.rollback()
 
     @contextmanager
     def snapshot(self, now: Callable[[], float]) -> Iterator[Tx]:

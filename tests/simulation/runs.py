@@ -49,6 +49,7 @@ class Plan:
     seconds: float = 0.0
     seeds: int | None = None
     processes: int = 1
+    postgres: bool = False
 
 
 def play(plan: Plan, share: int) -> Tally:
@@ -66,7 +67,7 @@ def play(plan: Plan, share: int) -> Tally:
             if time.perf_counter() - reported >= PROGRESS_SECONDS and seed > plan.first:
                 reported = time.perf_counter()
                 print(progress(plan, share, seed - 1, tally), flush=True)
-            tally.add(run_seed(seed, profile, verbose=not tally.violations))
+            tally.add(run_seed(seed, profile, verbose=not tally.violations, postgres=plan.postgres))
             if tally.seeds % RUNS_PER_COLLECTION == 0:
                 gc.collect()
     return tally
@@ -91,8 +92,8 @@ def progress(plan: Plan, share: int, last: int, tally: Tally) -> str:
     return f"{process}seeds {plan.first} to {last} of {profiles} done, {tally.violations} violations"
 
 
-def run_seed(seed: int, profile: str, *, verbose: bool) -> Tally:
-    world, violations = World(seed, profile), 0
+def run_seed(seed: int, profile: str, *, verbose: bool, postgres: bool = False) -> Tally:
+    world, violations = World(seed, profile, postgres=postgres), 0
     try:
         world.run()
     except Exception as error:  # any exception is a finding, printed with its seed

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.names import Ref
@@ -34,6 +35,9 @@ from tests.simulation.watcher import Watcher
 from tests.simulation.workload import Client
 from tests.support.builders import a_pool
 
+if TYPE_CHECKING:
+    from tests.simulation.postgres_disk import PostgresDisk
+
 ZONES = ("zone-a", "zone-b", "zone-c", "zone-d", "zone-e")
 STEP_LIMIT = 200_000
 
@@ -45,7 +49,7 @@ class Violation(AssertionError):
 class World:
     """`run` runs one seed to completion. It raises Violation, or propagates an exception from a task."""
 
-    def __init__(self, seed: int, profile: Profile | str = "all") -> None:
+    def __init__(self, seed: int, profile: Profile | str = "all", *, postgres: bool = False) -> None:
         self.seed = seed
         self.profile = PROFILES[profile] if isinstance(profile, str) else profile
         self.scheduler = Scheduler(seed, drift=self.profile.drift)
@@ -54,7 +58,7 @@ class World:
         self.counts: Counter[str] = Counter()
         self.violations: list[str] = []
         self.server: SimServer | None = None
-        self.cluster = Cluster(self) if self.profile.servers > 1 else None
+        self.cluster = Cluster(self) if self.profile.servers > 1 or postgres else None
         self.healing = False
         self.answered: set[str] = set()
         """IDs of the alert messages whose delivery was confirmed to the server."""
@@ -67,7 +71,7 @@ class World:
         self._pids = itertools.count(100)
         self._open_faults = 0
         self._over = False
-        self.disk = Disk(self.scheduler, seed, self.fail, file=self.profile.file)
+        self.disk = self._open_disk(postgres=postgres)
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
@@ -77,6 +81,13 @@ class World:
         self.batch_laws = [laws(self) for laws in LAWS] if self.profile.batch else []
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
+
+    def _open_disk(self, *, postgres: bool) -> Disk | PostgresDisk:
+        if not postgres:
+            return Disk(self.scheduler, self.seed, self.fail, file=self.profile.file)
+        from tests.simulation.postgres_disk import PostgresDisk  # other runs do not need the driver
+
+        return PostgresDisk(self.scheduler, self.fail)
 
     def run(self) -> None:
         try:
@@ -133,15 +144,7 @@ class World:
 
     def committed(self) -> AbstractContextManager[Tx]:
         """Read the committed state from outside the server."""
-        return self._memory() if not self.disk.file else self.disk.snapshot(self.outside.now)
-
-    @contextmanager
-    def _memory(self) -> Iterator[Tx]:
-        self.disk.check_connection.begin(writing=False)
-        try:
-            yield Tx(self.disk.check_connection, self.scheduler.now, writable=False)
-        finally:
-            self.disk.check_connection.rollback()
+        return self.disk.committed()
 
     def fail(self, text: str) -> None:
         """Record a violation; the run ends after this step."""

@@ -77,6 +77,11 @@ class Fleet:
         return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:
+        """Start the server. With RMCTL_POSTGRES=1, it uses PostgreSQL unless `flags` choose a store."""
+        if os.environ.get("RMCTL_POSTGRES") == "1" and not any(flag.startswith("--store") for flag in flags):
+            from tests.support import postgres
+
+            flags = (*flags, "--store", postgres.url_of(self.directory))
         return self._start("server", *flags)
 
     def agent(self, name: str, *flags: str) -> Process:

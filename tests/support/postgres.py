@@ -124,17 +124,19 @@ def shared() -> Postgres:
     return server
 
 
-@cache
-def _with_tables() -> str:
+def create_with_tables() -> str:
     url = shared().create()
     with open_engine(url).begin() as connection:
         schema.prepare(connection, Schema())
     return url
 
 
-def emptied() -> str:
+_with_tables = cache(create_with_tables)
+
+
+def emptied(url: str = "") -> str:
     """The URL of a database with empty tables. Reusing one database is faster than creating a new one."""
-    url = _with_tables()
+    url = url or _with_tables()
     deletions = (f"DELETE FROM {table.name}" for table in reversed(metadata.sorted_tables))
     query(url, "; ".join(deletions))
     return url

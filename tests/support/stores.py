@@ -14,6 +14,7 @@ from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
+ON_POSTGRES = os.environ.get("RMCTL_POSTGRES") == "1"
 only_sqlite = pytest.mark.parametrize("store", ["sqlite"], indirect=True)
 """For tests that trace SQLite statements, inspect query plans or set pragmas."""
 
@@ -34,7 +35,7 @@ def bypass_writer(store: Store) -> Iterator[Tx]:
 
 def open_store(directory: Path, environment: Environment) -> Store:
     """Open a store for tests of the higher layers. Uses PostgreSQL if RMCTL_POSTGRES=1."""
-    if os.environ.get("RMCTL_POSTGRES") != "1":
+    if not ON_POSTGRES:
         return Store.open(directory, environment, WATCHES, synchronous="OFF")
     from tests.support import postgres
 

@@ -44,6 +44,9 @@ from rmctl.store.specs.generations import Deleted, Generation
 GENERATION_KEYS = ("to", "from")
 MAX_RESOURCES = 5000
 
+WAITING_ITS_TURN = ("WaitingForJob", "WaitingForReservation", "Queued")
+"""The Ready reasons of a resource that is not ready, although nothing is wrong with it."""
+
 
 @dataclass(frozen=True)
 class UndoRequest:
@@ -227,15 +230,20 @@ def _current_generation(tx: Tx, live: AnyResource, history: Sequence[Generation]
 
 
 def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generation:
-    """Return the newest generation that became ready, was not undone, and differs from the current spec."""
+    """Return the newest generation that became ready, was not undone, and differs from the current spec.
+
+    If none became ready, fall back to one that was only waiting: a pipeline is not ready until its last step starts.
+    """
     earlier = [generation for generation in history if generation.number < live.generation]
     if not earlier:
         raise conflict(live.ref, "has no earlier generation")
     current_fields = undone_fields(live.document)
-    for generation in earlier:
-        ready = generation.ready_at is not None and generation.undone_at is None
-        if ready and not same(undone_fields(generation.document), current_fields):
-            return generation
+    different = (other for other in earlier if not same(undone_fields(other.document), current_fields))
+    candidates = [other for other in different if other.undone_at is None]
+    ready = (other for other in candidates if other.ready_at is not None)
+    waiting = (other for other in candidates if other.reason in WAITING_ITS_TURN)
+    if (target := next(ready, None) or next(waiting, None)) is not None:
+        return target
     hint = f"rmctl history {live.ref}, then rmctl undo {live.ref} --to GENERATION"
     previous = next((other for other in earlier if not same(undone_fields(other.document), current_fields)), None)
     if previous is not None and previous.undone_at is None:

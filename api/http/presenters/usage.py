@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from rmctl.api.http.job_usage import MIB, read_usage
 from rmctl.api.http.presenters.report import Section
+from rmctl.controllers.instance_description import GPU
+from rmctl.controllers.placement_requests import asks_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.quantities import format_bytes, format_milli, format_number
@@ -40,6 +42,6 @@ def usage_section(tx: Tx, job: Job) -> Section:
             f"peak {format_bytes(overall.peak_memory_bytes)}" if overall.peak_memory_bytes else "-",
         ),
     ]
-    if usage is not None and (requested := format_gpu(usage.requested.average(count))):
-        rows.append(("GPU", requested, format_gpu(used) or "-", "-"))
+    if gpu_milli := sum(ask.count * ask.units for ask in asks_of(job.spec) if ask.kind == GPU):
+        rows.append(("GPU", f"{format_milli(gpu_milli)} gpu", format_gpu(used) or "-", "-"))
     return Section("usage", "Usage" if count == 1 else f"Usage (average of {count} instances)", tuple(rows))

@@ -40,10 +40,10 @@ def served() -> Iterator[ApiServer]:
         yield server
 
 
-def a_running_job(served: ApiServer, *instance_ids: str, project: str = "default") -> list[Instance]:
+def a_running_job(served: ApiServer, *instance_ids: str, project: str = "default", **needs: object) -> list[Instance]:
     def create(tx: Tx) -> list[Instance]:
         ref, spec = Ref("job", NAME, project), a_job_spec()
-        requirements = {**spec["requirements"], "requiredCapacity": 0.5, "requiredMemoryMiB": 64}
+        requirements = {**spec["requirements"], "requiredCapacity": 0.5, "requiredMemoryMiB": 64, **needs}
         uid = resources.create(tx, ref, {**spec, "requirements": requirements}).uid
         ledger.set_capacity(tx, "node-a", "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (1024, 1024)})
         for name in instance_ids:
@@ -114,6 +114,16 @@ def test_the_report_shows_usage_beside_the_requests_and_keeps_the_totals(served:
         "Usage",
         [HEADER, ["CPU", "0.5 vCPU", "-", "45s of CPU time"], ["Memory", "64.0 MiB", "-", "peak 61.0 MiB"]],
     )
+
+
+def test_the_report_shows_requested_gpus_whether_or_not_they_are_measured(served: ApiServer) -> None:
+    (instance,) = a_running_job(served, "i1", devices=[{"class": "gpu", "count": 2}, {"class": "fpga", "count": 1}])
+    report(served, a_sample("i1"))
+    assert usage_section(served)[1][3:] == [["GPU", "2 gpu", "-", "-"]]
+    report(served, a_sample("i1", gpu_milli=870, gpu_memory_bytes=MIB))
+    assert usage_section(served)[1][3:] == [["GPU", "2 gpu", "0.87 gpu, 1.0 MiB GPU memory", "-"]]
+    end(served, instance, 3, 5)
+    assert usage_section(served)[1][3:] == [["GPU", "2 gpu", "-", "-"]]
 
 
 def test_the_totals_outlive_the_node_and_are_deleted_with_the_job(served: ApiServer) -> None:

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from rmctl.cli.client.kinds import BUNDLE, NODE
+from rmctl.cli.client.kinds import BUNDLE, JOB, NODE
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import COMPLETED, READY, CreatedGoal, DeletedGoal, Goal, WaitTracker, goal_for, parse_goal
 from rmctl.cli.client.watching import Deadline, WatchChange
-from rmctl.cli.errors import UsageError
+from rmctl.cli.errors import Stalled, UsageError
 from rmctl.cli.views.summary import summary_from_condition
 from rmctl.cli.views.wire import name
 from tests.support.cli_objects import a_bundle, a_job
@@ -114,3 +114,10 @@ def test_the_hint_for_a_limited_token_refers_to_an_administrator(capsys: pytest.
     assert capsys.readouterr().err.endswith(
         "Next: ask a fleet administrator to run rmctl node join NAME --pool local\n"
     )
+
+
+def test_waiting_for_a_job_to_complete_ends_if_its_bundle_is_broken() -> None:
+    broken = job_change("False", "Broken", "will not be scheduled: bundle/hello is broken")
+    wait = WaitTracker([Target(JOB, name(broken.document))], COMPLETED, "default")
+    with pytest.raises(Stalled, match="job/hello/primary/web will not be scheduled: bundle/hello is broken"):
+        wait.observe(broken)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.api.http.operations.undo import UndoRequest, choose_generation
 from rmctl.controllers.dependency_rules import check_dependencies
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
@@ -18,7 +19,7 @@ from rmctl.store.capacity import ledger
 from tests.support.array_fleet import ARRAY, ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.elastic_fleet import ElasticFleet
+from tests.support.elastic_fleet import ElasticFleet, ref_of
 
 DROP = {"onRuntimeFailure": "drop"}
 A, B, C = (f"job/p/primary/{name}" for name in "abc")
@@ -227,6 +228,14 @@ def test_a_plan_lets_a_job_reuse_the_capacity_of_its_dependencies(fleet: Elastic
         ("n1", "a to complete"),
         ("n1", ""),
     ]
+
+
+def test_undo_returns_to_a_pipeline_that_was_only_waiting(fleet: ElasticFleet) -> None:
+    pipeline = step("a"), step("b", after={"a": "completed"})
+    for extra in ((), (step("c"),), (step("large", requirements={"requiredCapacity": 99}),), (step("d"),)):
+        fleet.apply("bundle/p", a_bundle(*pipeline, *extra))
+    with fleet.store.read() as tx:
+        assert choose_generation(tx, UndoRequest(ref_of("bundle/p"), None, None)).target.number == 2
 
 
 OTHERS = {"q": a_bundle(step("x", after={"p/a": "ended"}), a_job_entry("nightly", schedule={"cron": "0 3 * * *"}))}

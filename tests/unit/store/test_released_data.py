@@ -18,13 +18,16 @@ from rmctl.resources.registry import BUILT_IN
 from rmctl.store import diagnosis, effects, nodes, queue, resources
 from rmctl.store.auth import api_tokens, secrets
 from rmctl.store.capacity import capacity_audit
+from rmctl.store.cluster.postgres.restore import restore
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import integrity
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import generations, texts
 from rmctl.store.store import Store
+from tests.support import postgres
 from tests.support.fake_environment import FakeClock
 from tests.support.released_data import forgetting_kinds, unpack
+from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 SITE = Ref("bundle", "site", "default")
@@ -41,6 +44,14 @@ class Upgraded:
             self.counts = {name: database.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for name in tables}
             self.clock = FakeClock(database.execute("SELECT max(at) FROM changes").fetchone()[0])
         self.store = Store.open(directory, self.clock, WATCHES, synchronous="OFF")
+        self.store.write(rename_shadowing_kinds)
+
+    def move_to_postgres(self, directory: Path) -> None:
+        """Restore the released database into PostgreSQL, and use that from now on."""
+        self.store.close()
+        url, released = postgres.shared().create(), unpack("schema-0012", directory / "released") / "state.db"
+        restore(released, url, directory, by="test", now=self.clock.time)
+        self.store = postgres.open_store(url, directory, self.clock)
         self.store.write(rename_shadowing_kinds)
 
     def reconcile_everything(self) -> None:
@@ -77,8 +88,9 @@ def _connect_and_enqueue(tx: Tx) -> None:
 @pytest.fixture
 def upgraded(tmp_path: Path) -> Iterator[Upgraded]:
     opened = Upgraded(tmp_path / "data")
-    with closing(opened.store), forgetting_kinds():
+    with forgetting_kinds():
         yield opened
+    opened.store.close()
 
 
 def test_every_resource_and_record_survives_the_upgrade(upgraded: Upgraded) -> None:
@@ -116,7 +128,9 @@ def test_secrets_tokens_files_and_history_are_usable(upgraded: Upgraded) -> None
         assert generations.find_deleted(tx, Ref("bundle", "gone", "default")) is not None
 
 
-def test_no_job_restarts(upgraded: Upgraded) -> None:
+def test_no_job_restarts(upgraded: Upgraded, tmp_path: Path) -> None:
+    if ON_POSTGRES:
+        upgraded.move_to_postgres(tmp_path / "moved")
     before = upgraded.jobs()
     upgraded.reconcile_everything()
     assert upgraded.jobs() == before
