@@ -1,0 +1,152 @@
+"""Converts a loaded compose project to a bundle, secret values and findings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from rmctl.cli.compose.findings import Finding, KeyPath, Location, warning
+from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
+from rmctl.cli.compose.project import Project
+from rmctl.cli.compose.result import Conversion
+from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, process
+from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.keys import check_keys
+from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH
+from rmctl.cli.compose.translation.setting import Rejected
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import BundleSpec, UpdateRule
+from rmctl.resources.kinds.manifest_rules import new_value_errors
+from rmctl.resources.records.blobs import blob_digest
+from rmctl.resources.validation import Invalid, parse
+
+JOB_STEPS = (
+    options.translate_image,
+    lifecycle.translate_replicas,
+    process.translate_environment,
+    process.translate_command,
+    process.translate_healthcheck,
+    options.translate_working_directory,
+    options.translate_options,
+    options.translate_security_options,
+    options.translate_resources,
+    networking.translate_network_mode,
+    networking.translate_extra_hosts,
+    mounts.translate_volumes,
+    mounts.translate_secrets_and_configs,
+    mounts.check_nested_mounts,
+    lifecycle.translate_dependencies,
+    lifecycle.translate_restart,
+    lifecycle.translate_stop_grace,
+)
+BUNDLE_STEPS = (
+    networking.translate_ports,
+    networking.translate_aliases,
+    networking.check_networks,
+    mounts.check_nested_volumes,
+)
+FIELD_ORDER = (
+    *("jobName", "image", "count", "after", "command", "workingDir", "env", "secretEnv", "files", "container"),
+    *("readiness", "restartOn", "stopGraceSeconds", "requirements"),
+)
+DISK = DiskFiles()
+
+
+def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DISK) -> Conversion:
+    """Convert a project, and validate the bundle. Every problem is a finding; they are sorted by file and line."""
+    name = bundle_name(project.name)
+    bundle = BundleDraft(project, files, names.label(f"{name}-compose"))
+    bundle.findings += [*check_keys(bundle.document), *_skipped_services(project)]
+    for step in (_add_jobs, _collect_passwords, _translate_jobs, *BUNDLE_STEPS):
+        with bundle.reporting():
+            step(bundle)
+    document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": _spec(bundle, pool)}
+    conversion = Conversion(
+        name, document, project.directory, bundle.secret_name, bundle.secret_values, (), dict(_origins(bundle))
+    )
+    findings = dict.fromkeys([*bundle.findings, *(_validate(bundle, conversion) if bundle.jobs else ())])
+    return replace(conversion, findings=tuple(sorted(findings, key=lambda finding: finding.location)))
+
+
+def bundle_name(project_name: str) -> str:
+    return names.label(project_name)
+
+
+def _skipped_services(project: Project) -> Iterator[Finding]:
+    for service in project.skipped:
+        message = f"skipped; enable it with --profile {service.profiles[0]}"
+        yield warning(service.location, ("services", service.name), message)
+
+
+def _add_jobs(bundle: BundleDraft) -> None:
+    services, owners = bundle.document["services"], dict[str, str]()
+    for service in services.children:
+        with bundle.reporting():
+            replicas, name = lifecycle.find_replicas(service), names.label(service.key)
+            if replicas is not None and replicas.number == 0:
+                bundle.warn(replicas, "the service is skipped, because it has no replicas")
+            elif owners.setdefault(name, service.key) != service.key:
+                raise Rejected(service, f'would become the job "{name}", as would "{owners[name]}"; rename one of them')
+            else:
+                bundle.jobs[service.key] = JobDraft(name, service, {"jobName": name})
+    if not bundle.jobs:
+        raise Rejected(services, "there are no services to run")
+
+
+def _collect_passwords(bundle: BundleDraft) -> None:
+    """Find the passwords to search for by value. A value such as "postgres" or "password" is part of a name anyway."""
+    values, public = mounts.collect_private_files(bundle), []
+    for service in bundle.document["services"].children:
+        with bundle.reporting():
+            values += process.passwords_in_environment(service)
+            public += [service.key, *(variable.key.lower() for variable in service["environment"].children)]
+            public.append(service["image"].text)
+    bundle.passwords.update(
+        value for value in values if len(value) >= MIN_SEARCHED_LENGTH and not any(value in name for name in public)
+    )
+
+
+def _translate_jobs(bundle: BundleDraft) -> None:
+    for job in bundle.jobs.values():
+        for step in JOB_STEPS:
+            with bundle.reporting():
+                step(bundle, job)
+
+
+def _spec(bundle: BundleDraft, pool: str | None) -> Document:
+    jobs = [{key: job.entry[key] for key in sorted(job.entry, key=FIELD_ORDER.index)} for job in bundle.jobs.values()]
+    grace = max((job.get("readiness", {}).get("graceSeconds", 0) for job in jobs), default=0)
+    update = {"readyTimeoutSeconds": grace} if grace > UpdateRule().ready_timeout_seconds else None
+    spec = {"pool": pool, "network": "private", "volumes": sorted(bundle.volumes), "update": update, "jobs": jobs}
+    return {key: value for key, value in spec.items() if value}
+
+
+def _origins(bundle: BundleDraft) -> Iterator[tuple[str, tuple[Location, KeyPath]]]:
+    settings = {
+        "": bundle.document,
+        "spec.jobs": bundle.document["services"],
+        "spec.volumes": bundle.document["volumes"],
+    }
+    for index, job in enumerate(bundle.jobs.values()):
+        settings[f"spec.jobs[{index}]"] = job.service
+        settings |= {f"spec.jobs[{index}].{path}": setting for path, setting in job.origins.items()}
+    return ((path, (setting.node.location, setting.path)) for path, setting in settings.items())
+
+
+def _validate(bundle: BundleDraft, conversion: Conversion) -> list[Finding]:
+    """Validate the bundle as the server would, with placeholders for the local files."""
+    spec = conversion.document["spec"]
+    jobs = [_with_placeholders(entry, job) for entry, job in zip(spec["jobs"], bundle.jobs.values(), strict=True)]
+    try:
+        errors = new_value_errors(parse(BundleSpec, {**spec, "jobs": jobs}, by_name=False))
+    except Invalid as invalid:
+        errors = list(invalid.errors)
+    return [conversion.locate(error.path, error.message) for error in errors]
+
+
+def _with_placeholders(entry: Document, job: JobDraft) -> Document:
+    files = {
+        path: {"blob": blob_digest("0" * 64)} if path in job.directories else "" if "from" in source else source
+        for path, source in entry.get("files", {}).items()
+    }
+    return {"image": "rejected", **entry, "files": files}

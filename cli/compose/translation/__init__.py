@@ -1,0 +1,1 @@
+"""The steps that translate the services of a compose project into the jobs of a bundle."""

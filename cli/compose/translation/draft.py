@@ -1,0 +1,107 @@
+"""The bundle and its jobs while they are being built, with the compose key behind each field."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from rmctl.cli.compose.findings import Finding, warning
+from rmctl.cli.compose.local_files import LocalFiles
+from rmctl.cli.compose.project import Project
+from rmctl.cli.compose.translation import names
+from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.resources.canonical_json import Document
+
+MAX_SECRET_BYTES = 64 * 1024
+
+
+@dataclass
+class JobDraft:
+    """Fields are dotted paths within the job entry, such as `container.user`."""
+
+    name: str
+    service: Setting
+    entry: Document = field(default_factory=dict)
+    origins: dict[str, Setting] = field(default_factory=dict)
+    mounts: dict[str, Setting] = field(default_factory=dict)
+    """The setting that mounts something at each path in the container."""
+    directories: dict[str, Path] = field(default_factory=dict)
+    """The local directories to upload, by their path in the container."""
+
+    def set(self, path: str, value: Any, origin: Setting) -> None:
+        """Set a field, unless the value is empty, zero or false."""
+        if value:
+            self._ensure(path, value, origin)
+
+    def put(self, path: str, key: str, value: Any, origin: Setting) -> None:
+        """Add an entry to a mapping."""
+        self._ensure(path, {}, Setting(origin.node, origin.path[:3]))[key] = value
+        self.origins[f"{path}.{key}"] = origin
+
+    def add(self, path: str, value: Any, origin: Setting) -> None:
+        """Add an item to a list, unless the list already has it."""
+        items = self._ensure(path, [], origin)
+        if value not in items:
+            self.origins[f"{path}[{len(items)}]"] = origin
+            items.append(value)
+
+    def _ensure(self, path: str, default: Any, origin: Setting) -> Any:
+        *parents, last = path.split(".")
+        parent = self.entry
+        for key in parents:
+            parent = parent.setdefault(key, {})
+        self.origins.setdefault(path, origin)
+        return parent.setdefault(last, default)
+
+
+@dataclass
+class BundleDraft:
+    project: Project
+    files: LocalFiles
+    secret_name: str
+    jobs: dict[str, JobDraft] = field(default_factory=dict)
+    """By service name."""
+    volumes: dict[str, tuple[str, Setting]] = field(default_factory=dict)
+    """The compose volume or local path that each bundle volume stands for, and its first mount."""
+    passwords: set[str] = field(default_factory=set)
+    """The values to keep out of the bundle wherever they occur."""
+    private_files: set[Path] = field(default_factory=set)
+    """The resolved paths of the env files and secret files."""
+    secret_values: dict[str, str] = field(default_factory=dict)
+    text_bytes: int = 0
+    """The total size of the files that are stored in the bundle as text."""
+    findings: list[Finding] = field(default_factory=list)
+
+    @property
+    def document(self) -> Setting:
+        return Setting(self.project.document)
+
+    def warn(self, setting: Setting, message: str) -> None:
+        self.findings.append(warning(setting.node.location, setting.path, message))
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Record a rejection and continue after the block, so that one run reports every error."""
+        try:
+            yield
+        except Rejected as rejected:
+            self.findings.append(rejected.finding)
+
+    def store_secret(self, name: str, value: str, origin: Setting) -> Document:
+        """Add a value to the project's secret, and return a reference to it."""
+        if "\0" in value:
+            raise Rejected(origin, "a secret must not contain a null character")
+        try:
+            size = len(value.encode())
+        except UnicodeEncodeError:
+            raise Rejected(origin, "a secret must be UTF-8 text") from None
+        if size > MAX_SECRET_BYTES:
+            raise Rejected(origin, f"is {size} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
+        key = names.secret_key(name)
+        if self.secret_values.get(key, value) != value:  # such as a secret and a config with the same name
+            key = names.with_hash(key, repr(origin.path))
+        self.secret_values[key] = value
+        return {"secret": self.secret_name, "key": key}

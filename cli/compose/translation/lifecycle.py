@@ -1,0 +1,78 @@
+"""Translates a service's replicas, dependencies, and restart and stop rules."""
+
+from __future__ import annotations
+
+from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.keys import BACKOFF
+from rmctl.cli.compose.translation.process import has_healthcheck
+from rmctl.cli.compose.translation.setting import Rejected, Setting
+
+COMPLETED = "service_completed_successfully"
+HEALTHY = "service_healthy"
+DEFAULT_STOP_GRACE_SECONDS = 10
+UNLIMITED_RESTARTS_PER_HOUR = 1000
+"""More than the restart backoff allows."""
+
+
+def find_replicas(service: Setting) -> Setting | None:
+    return next((setting for setting in (service["deploy"]["replicas"], service["scale"]) if setting.is_set), None)
+
+
+def translate_replicas(_bundle: BundleDraft, job: JobDraft) -> None:
+    replicas = find_replicas(job.service)
+    if replicas is not None and replicas.number != 1:
+        job.set("count", replicas.number, replicas)
+
+
+def translate_dependencies(bundle: BundleDraft, job: JobDraft) -> None:
+    linked = {link.text.partition(":")[0] for link in job.service["links"].children}
+    for dependency in job.service["depends_on"].children:
+        target = bundle.jobs.get(dependency.key)
+        if target is None:
+            bundle.warn(dependency, "ignored: that service is skipped")
+            continue
+        condition, is_optional = dependency["condition"].text, dependency["required"].is_false
+        if condition == COMPLETED:
+            job.put("after", target.name, "ended" if is_optional else "completed", dependency)
+        else:
+            job.put("after", target.name, "ready", dependency)
+            if is_optional:
+                bundle.warn(dependency["required"], "ignored: the service does not start if this dependency fails")
+        if condition == HEALTHY and not has_healthcheck(target.service):
+            reason = "rmctl does not run the image's own health check"
+            bundle.warn(
+                dependency, f'waits only for the start, because {reason}; add a healthcheck to "{dependency.key}"'
+            )
+        if dependency["restart"].flag and dependency.key not in linked:  # a link implies restart
+            bundle.warn(dependency["restart"], "ignored: updating a dependency does not restart this service")
+
+
+def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
+    condition = job.service["deploy"]["restart_policy"]["condition"]
+    policy = condition if condition.text else job.service["restart"]
+    is_awaited = any(
+        other.service["depends_on"][job.service.key]["condition"].text == COMPLETED for other in bundle.jobs.values()
+    )
+    job.entry.setdefault("requirements", {})["essential"] = False
+    match policy.text.split(":"):
+        case ["always" | "unless-stopped" | "any"] if is_awaited:
+            bundle.warn(policy, "restarts only after a failure, because another service waits for its completion")
+        case ["always" | "unless-stopped" | "any"]:
+            job.set("restartOn", "always", policy)
+            job.set("requirements.maxRestartsPerHour", UNLIMITED_RESTARTS_PER_HOUR, policy)
+        case ["no" | "none" | "false"]:
+            job.set("requirements.onRuntimeFailure", "drop", policy)
+        case [""] if is_awaited:
+            job.set("requirements.onRuntimeFailure", "drop", policy)
+        case [""] | ["on-failure"]:
+            pass
+        case ["on-failure", retries] if retries.isdigit():
+            bundle.warn(policy, f"the number of retries is ignored: {BACKOFF.reason}")
+        case _:
+            raise Rejected(policy, f"expected always, unless-stopped, on-failure or no, got {policy.quoted}")
+
+
+def translate_stop_grace(_bundle: BundleDraft, job: JobDraft) -> None:
+    grace = job.service["stop_grace_period"]
+    job.entry["stopGraceSeconds"] = grace.number if grace.is_set else DEFAULT_STOP_GRACE_SECONDS
+    job.origins["stopGraceSeconds"] = grace

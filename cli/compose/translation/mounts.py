@@ -1,0 +1,253 @@
+"""Translates volumes, bind mounts, tmpfs mounts, secrets and configs."""
+
+from __future__ import annotations
+
+import posixpath
+from contextlib import suppress
+from pathlib import Path
+
+from rmctl.cli.compose.local_files import LocalPath, PathKind
+from rmctl.cli.compose.translation import names
+from rmctl.cli.compose.translation.draft import MAX_SECRET_BYTES, BundleDraft, JobDraft
+from rmctl.cli.compose.translation.passwords import find_passwords
+from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES
+from rmctl.resources.records.container_options import mount_point
+
+SECRETS_DIRECTORY = "/run/secrets"
+TIME_ZONE_FILES = ("/etc/localtime", "/etc/timezone")
+
+
+def collect_private_files(bundle: BundleDraft) -> list[str]:
+    """Record the env files and secret files, and return the secrets' values."""
+    for path in bundle.project.env_files:
+        with suppress(OSError):  # an optional file that the loader could not read either
+            bundle.private_files.add(bundle.files.inspect(path).resolved)
+    values = []
+    for secret in bundle.document["secrets"].children:
+        with bundle.reporting():
+            if secret["file"].is_set:
+                bundle.private_files.add(_inspect(bundle, secret["file"].text, secret["file"]).resolved)
+            values.append(_content(bundle, secret).strip())
+    return values
+
+
+def translate_volumes(bundle: BundleDraft, job: JobDraft) -> None:
+    for mount in job.service["volumes"].children:
+        with bundle.reporting():
+            match mount["type"].text:
+                case "volume":
+                    _mount_volume(bundle, job, mount)
+                case "bind":
+                    _mount_path(bundle, job, mount)
+                case "tmpfs":
+                    _mount_tmpfs(job, mount)
+                case _:
+                    raise Rejected(mount["type"], f"{mount['type'].quoted} is not supported; use volume, bind or tmpfs")
+    for mount in job.service["tmpfs"].children:
+        with bundle.reporting():
+            path, _, options = mount.text.partition(":")
+            job.put("container.tmpfs", _claim(job, path, mount), options, mount)
+
+
+def _mount_volume(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
+    source, target = mount["source"].text, _claim(job, mount["target"].text, mount)
+    if source:
+        declared = bundle.document["volumes"][source]["name"]
+        if declared.text not in ("", f"{bundle.project.name}_{source}"):
+            bundle.warn(declared, "the volume belongs to this bundle, and is not the engine's volume with this name")
+            volumes = bundle.document["volumes"].children
+            source = min(volume.key for volume in volumes if volume["name"].text == declared.text)
+        name = _bundle_volume(bundle, source, mount)
+    else:
+        name = names.with_hash(names.volume_name(target), target)
+    job.put("container.volumes", target, name + _mode(mount), mount)
+
+
+def _bundle_volume(bundle: BundleDraft, source: str, mount: Setting) -> str:
+    """Return the volume for a compose volume or a local path. A clash is an error: a renamed volume loses its data."""
+    name = names.volume_name(source)
+    first, _ = bundle.volumes.setdefault(name, (source, mount))
+    if first != source:
+        raise Rejected(mount, f'"{source}" and "{first}" would both become the volume "{name}"; rename one of them')
+    return name
+
+
+def _mount_tmpfs(job: JobDraft, mount: Setting) -> None:
+    size, mode = (int(mount["tmpfs"][key].number) for key in ("size", "mode"))
+    options = {"ro": mount["read_only"].flag, f"size={size}": size, f"mode={mode:03o}": mode}
+    target = _claim(job, mount["target"].text, mount)
+    job.put("container.tmpfs", target, ",".join(option for option, is_set in options.items() if is_set), mount)
+
+
+def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
+    source, shown = _host_path(bundle, mount["source"]), mount["source"].quoted
+    if source in TIME_ZONE_FILES:
+        bundle.warn(mount, f"{shown} is ignored: set TZ in environment to choose a time zone")
+        return
+    target = _claim(job, mount["target"].text, mount)
+    if source.startswith("/"):
+        bundle.warn(mount, f"{shown} is a path on the node, so its agent must share it with --share")
+        job.put("container.volumes", target, source + _mode(mount), mount)
+        return
+    local = _inspect_in_project(bundle, source, mount["source"], "use an absolute path on the node, or a named volume")
+    if local.kind is PathKind.MISSING and mount["bind"]["create_host_path"].is_false:
+        raise Rejected(mount, f"{shown} does not exist")
+    if local.kind in (PathKind.MISSING, PathKind.EMPTY_DIRECTORY):
+        name = _bundle_volume(bundle, source, mount)
+        state = "does not exist" if local.kind is PathKind.MISSING else "is empty"
+        bundle.warn(mount, f'{shown} {state}; using the volume "{name}" on the node instead')
+        job.put("container.volumes", target, name + _mode(mount), mount)
+        return
+    is_read_only = mount["read_only"].flag
+    if local.kind is PathKind.DIRECTORY:
+        _check_upload(bundle, local, mount["source"])
+        job.directories[target] = local.resolved
+        entry: Document = {"from": source}
+    else:
+        entry = _file_entry(bundle, source, local, mount["source"], is_read_only=is_read_only)
+    job.put("files", target, entry, mount)
+    if not is_read_only:
+        bundle.warn(mount, f"{shown} is copied to the node and cannot store data; add :ro, or use a named volume")
+
+
+def _host_path(bundle: BundleDraft, source: Setting) -> str:
+    """Normalize a path. A path in the project directory starts with `./`, even if it is written with `${PWD}`."""
+    path = source.text
+    uses_pwd = any(variable.name == "PWD" for part in source.scalar.parts for variable in part.variables)
+    if uses_pwd and Path(path).is_relative_to(bundle.project.directory):
+        path = f"./{Path(path).relative_to(bundle.project.directory)}"
+    if path.startswith("/"):
+        return mount_point(path)
+    normal = posixpath.normpath(path)
+    return normal if path.startswith("~") or normal.split("/")[0] in (".", "..") else f"./{normal}"
+
+
+def _check_upload(bundle: BundleDraft, directory: LocalPath, source: Setting) -> None:
+    """Uploads are not encrypted, so reject a directory that is known to contain secrets."""
+    private = sorted(path for path in bundle.private_files if path.is_relative_to(directory.resolved))
+    remedy = "mount only the paths that the service needs"
+    for path in private:
+        if _inspect(bundle, str(path), source).kind is not PathKind.MISSING:
+            name = path.relative_to(directory.resolved)
+            raise Rejected(source, f'uploading {source.quoted} would expose the secrets in "{name}"; {remedy}')
+    if bundle.passwords and directory.resolved == _inspect(bundle, ".", source).resolved:
+        raise Rejected(source, f"uploading {source.quoted} would expose the compose file's passwords; {remedy}")
+
+
+def _file_entry(bundle: BundleDraft, path: str, local: LocalPath, origin: Setting, *, is_read_only: bool) -> Document:
+    """Return the `files` entry for a local file, which is a secret if it is known to contain one."""
+    if local.kind is not PathKind.FILE:
+        raise Rejected(origin, f"{origin.quoted} {_not_a_file(local)}")
+    is_private = local.resolved in bundle.private_files
+    text = _read(bundle, local, origin) if is_private or local.size_bytes <= MAX_SECRET_BYTES else ""
+    has_password = not local.is_executable and any(password in text for password in bundle.passwords)
+    if text and (is_private or has_password):
+        return bundle.store_secret(f"file.{names.volume_name(path)}", text, origin)
+    if local.is_executable or bundle.text_bytes + local.size_bytes > MAX_BUNDLE_BYTES:
+        return {"from": path, "upload": True}
+    bundle.text_bytes += local.size_bytes
+    return {"from": path, "readOnly": True} if is_read_only else {"from": path}
+
+
+def translate_secrets_and_configs(bundle: BundleDraft, job: JobDraft) -> None:
+    for section, directory in (("secrets", SECRETS_DIRECTORY), ("configs", "/")):
+        for reference in job.service[section].children:
+            with bundle.reporting():
+                name = reference["source"].text
+                target = _claim(job, posixpath.join(directory, reference["target"].text or name), reference)
+                job.put("files", target, _declared_entry(bundle, bundle.document[section][name]), reference)
+
+
+def _declared_entry(bundle: BundleDraft, declaration: Setting) -> Document:
+    is_secret, file = declaration.path[0] == "secrets", declaration["file"]
+    if file.is_set and not is_secret:
+        path = _host_path(bundle, file)
+        local = _inspect_in_project(bundle, path, file, "move the file there")
+        return _file_entry(bundle, path, local, file, is_read_only=True)
+    text = _content(bundle, declaration)
+    if text and (is_secret or find_passwords(declaration["content"].scalar, bundle.passwords)):
+        return bundle.store_secret(f"file.{declaration.key}", text, declaration)
+    bundle.text_bytes += len(text.encode(errors="replace"))
+    return {"text": text, "readOnly": True}
+
+
+def _content(bundle: BundleDraft, declaration: Setting) -> str:
+    """Return the value of a secret or config. It is empty for an external one, which the key table rejects."""
+    file, content = declaration["file"], declaration["content"]
+    if file.is_set:
+        local = _inspect(bundle, file.text, file)
+        if local.kind is not PathKind.FILE:
+            raise Rejected(file, f"{file.quoted} {_not_a_file(local)}")
+        return _read(bundle, local, file)
+    return str(content.scalar.value) if content.is_set else ""
+
+
+def check_nested_mounts(bundle: BundleDraft, job: JobDraft) -> None:
+    """The engine cannot create a mount point in an uploaded directory, which is read-only."""
+    for parent, directory in job.directories.items():
+        for target, mount in job.mounts.items():
+            if target.startswith(f"{parent}/") and target not in job.entry["files"]:
+                inner = directory / target.removeprefix(f"{parent}/")
+                with bundle.reporting():
+                    if _inspect(bundle, str(inner), mount).kind is PathKind.MISSING:
+                        problem = f'"{target}" does not exist in the read-only directory at "{parent}"'
+                        raise Rejected(mount, f"{problem}; create it in the local directory")
+
+
+def check_nested_volumes(bundle: BundleDraft) -> None:
+    for source, mount in bundle.volumes.values():
+        for parent, _ in bundle.volumes.values():
+            if source.startswith(f"{parent}/"):
+                bundle.warn(mount, f'"{source}" is a separate volume, so its files do not appear in "{parent}"')
+
+
+def _claim(job: JobDraft, path: str, mount: Setting) -> str:
+    """Return the normalized path in the container, which nothing else may be mounted at."""
+    if not path.startswith("/"):
+        raise Rejected(mount, "the path in the container must be absolute")
+    target = mount_point(path)
+    first = job.mounts.setdefault(target, mount)
+    if first is not mount:
+        raise Rejected(mount, f'"{target}" is already mounted at {first.node.location}')
+    return target
+
+
+def _mode(mount: Setting) -> str:
+    return ":ro" if mount["read_only"].flag else ""
+
+
+def _inspect_in_project(bundle: BundleDraft, path: str, origin: Setting, remedy: str) -> LocalPath:
+    if path.split("/", maxsplit=1)[0] == ".":
+        local = _inspect(bundle, path, origin)
+        if local.resolved.is_relative_to(_inspect(bundle, ".", origin).resolved):
+            return local
+    raise Rejected(origin, f"{origin.quoted} is outside the project directory; {remedy}")
+
+
+def _inspect(bundle: BundleDraft, path: str, origin: Setting) -> LocalPath:
+    if "\0" in path:
+        raise Rejected(origin, "a path must not contain a null character")
+    try:
+        return bundle.files.inspect(Path(path) if path.startswith("~") else bundle.project.directory / path)
+    except OSError as error:
+        raise _unreadable(origin, error) from None
+
+
+def _read(bundle: BundleDraft, file: LocalPath, origin: Setting) -> str:
+    """Return a secret's text. Invalid bytes are preserved, for `store_secret` to reject."""
+    if file.size_bytes > MAX_SECRET_BYTES:
+        raise Rejected(origin, f"is {file.size_bytes} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
+    try:
+        return bundle.files.read(file.resolved).decode(errors="surrogateescape")
+    except OSError as error:
+        raise _unreadable(origin, error) from None
+
+
+def _unreadable(origin: Setting, error: OSError) -> Rejected:
+    return Rejected(origin, f"cannot read the local path: {(error.strerror or 'unknown error').lower()}")
+
+
+def _not_a_file(local: LocalPath) -> str:
+    return "does not exist" if local.kind is PathKind.MISSING else "is not a regular file"
