@@ -4,9 +4,8 @@ from __future__ import annotations
 
 EMPTY = "empty manifest"
 TOP_LEVEL = "manifest must be an object or a List"
-COMPOSE_FILE = (
-    "a compose file is not a manifest; define each service as a job in a bundle, starting from rmctl init bundle NAME"
-)
+COMPOSE_FILE = "a compose file cannot share a file with other documents; move it to its own file"
+UNNAMED_COMPOSE_FILE = "this is a compose file; name it with its own -f, or move it out of the directory"
 TOO_LARGE = "larger than {limit} bytes ({mib} MiB)"
 SPEC_TOO_LARGE = "spec is {size} bytes, limit is 1048576 (1 MiB)"
 

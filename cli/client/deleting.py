@@ -35,12 +35,23 @@ def request_deletions(
     return results + [_delete_one(session, target, uid, dry_run=dry_run) for target in targets[len(results) :]]
 
 
-def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[ApiStatusError | None]:
+def preview_deletions(session: Session, targets: Sequence[Target]) -> list[dict[str, Any]]:
+    """Return each target's result in a dry run."""
+    starts = range(0, len(targets), MAX_DELETIONS_PER_REQUEST)
+    batches = (targets[start : start + MAX_DELETIONS_PER_REQUEST] for start in starts)
+    return [item for batch in batches for item in _post_batch(session, batch, dry_run=True)]
+
+
+def _post_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[dict[str, Any]]:
     entries = [
         {"kind": target.kind.name, "name": target.name, "project": target.project or session.project}
         for target in targets
     ]
-    items = session.client.send("POST", paths.BATCH_DELETE, {"resources": entries, "dryRun": dry_run})["items"]
+    return list(session.client.send("POST", paths.BATCH_DELETE, {"resources": entries, "dryRun": dry_run})["items"])
+
+
+def _delete_batch(session: Session, targets: Sequence[Target], *, dry_run: bool) -> list[ApiStatusError | None]:
+    items = _post_batch(session, targets, dry_run=dry_run)
     for text in dict.fromkeys(text for item in items for text in item.get("warnings", ())):
         warn(text)
     return [error_from_status(item["error"]["code"], item["error"]) if "error" in item else None for item in items]

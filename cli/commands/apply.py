@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import difflib
+import shlex
 from collections.abc import Iterator, Sequence
-from shlex import quote
 from typing import Annotated, Any
 
 import typer
 
 from rmctl.cli import messages
 from rmctl.cli.client import paths
+from rmctl.cli.client.compose_bundles import choose_pool, endpoint_lines, refuse_data_loss
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
@@ -27,7 +28,17 @@ from rmctl.cli.errors import (
     TimedOut,
     UsageError,
 )
-from rmctl.cli.manifests.documents import Manifest, load, locate_causes
+from rmctl.cli.manifests.compose_options import (
+    NO_OPTIONS,
+    ComposeName,
+    ComposeOptions,
+    ComposePool,
+    DeleteVolumes,
+    EnvFiles,
+    Profiles,
+)
+from rmctl.cli.manifests.documents import load, locate_causes
+from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
@@ -36,18 +47,23 @@ from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import launch_lines, preview_lines
-from rmctl.cli.views.wire import Document, title
+from rmctl.cli.views.wire import Document, spec, title
 from rmctl.resources.names import display_ref
+from rmctl.resources.records.messages import abridged
 
 MANAGER = "rmctl"
 NOT_FOUND = 404
 CONTEXT_LINES = 3
+MAX_NAMED_KEYS = 8
 DIFF_COLOURS = {"+": "32", "-": "31", "@": "36"}
 PLANNED_OUTCOMES = {"created": "would be created", "configured": "would change", "unchanged": "would not change"}
 Item = dict[str, Any]
 """One document's result in the server's response."""
 Files = Annotated[
-    list[str], typer.Option("-f", "--filename", metavar="FILE", help="file, directory, or - for stdin; repeatable")
+    list[str],
+    typer.Option(
+        "-f", "--filename", metavar="FILE", help="manifest, compose file, directory, or - for stdin; repeatable"
+    ),
 ]
 Recursive = Annotated[bool, typer.Option("-R", "--recursive", help="include subdirectories")]
 
@@ -70,8 +86,16 @@ def apply(
     undo_on_failure: Annotated[
         bool, typer.Option("--undo-on-failure", help="with --wait: make the server revert the changes if they fail")
     ] = False,
+    env_files: EnvFiles = None,
+    profiles: Profiles = None,
+    pool: ComposePool = "",
+    name: ComposeName = "",
+    delete_volumes: DeleteVolumes = False,
 ) -> int:
-    """Create or update resources from files. If any document is invalid, nothing is stored.
+    """Create or update resources from manifests and compose files. If any document is invalid, nothing is stored.
+
+    Compose files are merged in order, and become one bundle. Exits 2 if that would delete a volume, unless
+    --delete-volumes is passed.
 
     With --wait, exits 7 on timeout and 8 as soon as a resource is stalled. With --undo-on-failure, exits 8 in both
     cases.
@@ -83,7 +107,13 @@ def apply(
         raise UsageError(messages.DRY_RUN.format(text=dry_run))
     if undo_on_failure and (dry_run or not wait):
         raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
-    manifests = load(files, recursive=recursive)
+    manifests = load(files, recursive=recursive, compose=ComposeOptions(env_files, profiles, pool, name))
+    compose = next((manifest for manifest in manifests if manifest.is_compose), None)
+    if compose is not None and dry_run != "client":
+        choose_pool(session, manifests)
+        if not delete_volumes:
+            planned = send(session, manifests, dry_run=True, force=force_conflicts)
+            refuse_data_loss(planned, alternative="keep the volumes and their services in the compose file")
     admission: Document = {}
     guards: list[str] = []
     if dry_run == "client":
@@ -107,9 +137,21 @@ def apply(
         warn(f"{_unschedulable_name(entry)} would be unschedulable: {entry.get('reason')}")
     if wait and not dry_run:
         _await_apply(session, items, guards, timeout_seconds, undo_on_failure=undo_on_failure)
-    elif not output_format and not dry_run:
+    if output_format or dry_run:
+        return 0
+    if compose is not None:
+        _print_compose_summary(session, items[manifests.index(compose)], is_ready=wait)
+    if not wait:
         print_info(_next_after_apply(session, items))
     return 0
+
+
+def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> None:
+    if is_ready:
+        out_lines(map(safe, endpoint_lines(session, item["name"])))
+    if item["outcome"] == "created" and spec(item["object"]).get("volumes"):
+        advice = f"`rmctl stop {item['name']} --now` keeps the data; `rmctl delete {item_name(item)}` deletes it"
+        print_info(session.scope_commands(advice))
 
 
 def _await_apply(
@@ -131,6 +173,9 @@ def _await_apply(
             raise
         for line in created_lines(items):
             print_info(session.scope_commands(line))
+        for item in items:
+            if item.get("secret") and item["outcome"] == "configured":
+                warn(f"undo does not revert secret values: secret {item['secret']['name']} keeps the new ones")
         raise Stalled(error.message, hint=error.hint) from None
 
 
@@ -174,6 +219,13 @@ def _upload_blobs(session: Session, manifests: Sequence[Manifest], *, force: boo
 def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence[Manifest]) -> Document:
     """Post the documents, along with the session's project as the default for those that specify none."""
     payload = {**body, "documents": [manifest.document for manifest in manifests]}
+    secrets = [
+        {"document": index, "name": manifest.secret.name, "values": dict(manifest.secret.values)}
+        for index, manifest in enumerate(manifests)
+        if manifest.secret is not None
+    ]
+    if secrets:
+        payload["secrets"] = secrets
     if session.explicit_project:
         payload["project"] = session.project
     try:
@@ -191,6 +243,7 @@ def _print_changes(items: Sequence[Item], output_format: str, suffix: str) -> No
         if output_format == "name":
             out(name)
             continue
+        out_lines(f"{line}{suffix}" for line in _secret_lines(item, "set"))
         out(f"{name} {item.get('outcome')}{suffix}")
         out_lines(f"  {safe(line)}" for line in change_lines(item))
         out_lines(interrupted_lines(item))
@@ -198,6 +251,11 @@ def _print_changes(items: Sequence[Item], output_format: str, suffix: str) -> No
             print_info(text)
         if item.get("hint"):
             print_info(f"hint: {item['hint']}")
+
+
+def _secret_lines(item: Item, verb: str) -> Iterator[str]:
+    if secret := item.get("secret"):
+        yield safe(f"secret/{secret['name']}: {verb} {abridged(secret['set'], MAX_NAMED_KEYS)}")
 
 
 def _retained_field_lines(item: Item) -> Iterator[str]:
@@ -225,18 +283,24 @@ def diff(
     force_conflicts: Annotated[
         bool, typer.Option(show_default=False, help="compare as if --force-conflicts were passed to apply")
     ] = False,
+    env_files: EnvFiles = None,
+    profiles: Profiles = None,
+    pool: ComposePool = "",
+    name: ComposeName = "",
 ) -> int:
     """Show what `apply` would change, line by line. Exits 1 if there are differences."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
-    items = send(session, load(files, recursive=recursive), dry_run=True, force=force_conflicts)
+    manifests = load(files, recursive=recursive, compose=ComposeOptions(env_files, profiles, pool, name))
+    choose_pool(session, manifests)
+    items = send(session, manifests, dry_run=True, force=force_conflicts)
     pairs = [(_fetch_live(session, item), item) for item in items]
     if output_format:
         emit({"items": [_diff_document(live, item) for live, item in pairs]}, output_format)
     else:
         for live, item in pairs:
             _print_diff(live, item)
-    return FOUND_DIFFERENCES if any(_diff_lines(live, item) for live, item in pairs) else 0
+    return FOUND_DIFFERENCES if any(item.get("secret") or _diff_lines(live, item) for live, item in pairs) else 0
 
 
 def _fetch_live(session: Session, item: Item) -> Document | None:
@@ -250,7 +314,7 @@ def _fetch_live(session: Session, item: Item) -> Document | None:
 
 
 def _diff_document(live: Document | None, item: Item) -> dict[str, Any]:
-    copied_keys = ("kind", "name", "project", "outcome", "restarts", "ends", "deletes", "kept")
+    copied_keys = ("kind", "name", "project", "outcome", "restarts", "ends", "deletes", "secret", "kept")
     return {
         **{key: item[key] for key in copied_keys if key in item},
         "diff": "".join(line + "\n" for line in _diff_lines(live, item)),
@@ -262,7 +326,7 @@ def _print_diff(live: Document | None, item: Item) -> None:
         out(colorize(safe(line), DIFF_COLOURS[line[0]]) if line[:1] in DIFF_COLOURS else safe(line))
     for text in _retained_field_lines(item):
         print_info(text)
-    for text in interrupted_lines(item):
+    for text in (*_secret_lines(item, "would set"), *interrupted_lines(item)):
         print_info(text)
 
 
@@ -297,15 +361,27 @@ def plan(
         bool, typer.Option("--trace", help="show why each node was chosen or rejected for each job")
     ] = False,
     exit_code: Annotated[bool, typer.Option("--exit-code", help="exit 1 if anything would change")] = False,
+    env_files: EnvFiles = None,
+    profiles: Profiles = None,
+    pool: ComposePool = "",
+    name: ComposeName = "",
 ) -> int:
     """Show what `apply` would change and where jobs would run. Exits 6 if a job cannot be placed."""
-    manifests = load(files, recursive=recursive)
-    return _plan(context.obj, manifests, files, offline=offline, trace=trace, exit_code=exit_code)
+    compose = ComposeOptions(env_files, profiles, pool, name)
+    return _plan(context.obj, files, recursive, compose, offline=offline, trace=trace, exit_code=exit_code)
 
 
-def validate(context: typer.Context, files: Files, recursive: Recursive = False) -> int:
+def validate(
+    context: typer.Context,
+    files: Files,
+    recursive: Recursive = False,
+    env_files: EnvFiles = None,
+    profiles: Profiles = None,
+    pool: ComposePool = "",
+    name: ComposeName = "",
+) -> int:
     """Validate files without a server, like `rmctl plan --offline`."""
-    return _plan(context.obj, load(files, recursive=recursive), files, offline=True)
+    return _plan(context.obj, files, recursive, ComposeOptions(env_files, profiles, pool, name), offline=True)
 
 
 def place(
@@ -316,13 +392,14 @@ def place(
 ) -> int:
     """Show where jobs would run and why, like `rmctl plan --trace`. Exits 6 if a job cannot be placed."""
     only = [str(target) for target in jobs(names)] if names else []
-    return _plan(context.obj, load(files, recursive=recursive), files, trace=True, only=only)
+    return _plan(context.obj, files, recursive, NO_OPTIONS, trace=True, only=only)
 
 
 def _plan(
     session: Session,
-    manifests: Sequence[Manifest],
     files: Sequence[str],
+    recursive: bool,
+    compose: ComposeOptions,
     *,
     offline: bool = False,
     trace: bool = False,
@@ -330,12 +407,14 @@ def _plan(
     only: Sequence[str] = (),
 ) -> int:
     """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
+    manifests = load(files, recursive=recursive, compose=compose)
     output_format = session.output("json", "yaml")
     provisioning: Document = {}
     admission: Document = {}
     if offline:
         items = _check_offline(manifests)
     else:
+        choose_pool(session, manifests)
         path = f"{paths.PLAN}?trace=true" if trace else paths.PLAN
         response = _post(session, path, {"fieldManager": MANAGER}, manifests)
         items = response.get("items", [])
@@ -348,9 +427,13 @@ def _plan(
     else:
         print_plan(items)
         out_lines(launch_lines(provisioning))
-    changed = any(item.get("outcome") in ("created", "configured") for item in items)
+    changed = any(item.get("outcome") in ("created", "configured") or item.get("secret") for item in items)
     if not output_format and not offline:
-        print_info(session.scope_commands(_next_after_plan(items, files, changed=changed)))
+        arguments = [word for name in files for word in ("-f", name)]
+        arguments += [word for pair in compose.arguments() for word in pair]
+        if any(manifest.is_compose for manifest in manifests) and any(item.get("deletesVolumes") for item in items):
+            arguments.append("--delete-volumes")
+        print_info(session.scope_commands(_next_after_plan(items, arguments, changed=changed)))
     if any(not fits(item) for item in items):
         return UNSCHEDULABLE
     return FOUND_DIFFERENCES if exit_code and changed else 0
@@ -374,6 +457,7 @@ def _filter_jobs(items: Sequence[Item], only: Sequence[str]) -> list[Item]:
 
 def print_plan(items: Sequence[Item]) -> None:
     for item in items:
+        out_lines(_secret_lines(item, "would set"))
         out(safe(f"{item_name(item)} {PLANNED_OUTCOMES.get(str(item.get('outcome')), 'is valid')}"))
         out_lines(f"  {safe(line)}" for line in change_lines(item))
         if item.get("restarts"):
@@ -458,10 +542,10 @@ def _is_schedulable(placement: Item) -> bool:
     return bool(placement.get("node") or placement.get("tier") or is_settled)
 
 
-def _next_after_plan(items: Sequence[Item], files: Sequence[str], *, changed: bool) -> str:
+def _next_after_plan(items: Sequence[Item], arguments: Sequence[str], *, changed: bool) -> str:
     if not changed:
         return "Nothing would change."
     placements = [placement for item in items for placement in item.get("placements") or ()]
     unschedulable = sum(not _is_schedulable(placement) for placement in placements)
     prefix = f"{unschedulable} of {len(placements)} jobs would be unschedulable. " if unschedulable else ""
-    return f"{prefix}Next: rmctl apply {' '.join(f'-f {safe(quote(name))}' for name in files)}"
+    return f"{prefix}Next: rmctl apply {safe(shlex.join(arguments))}"

@@ -23,7 +23,8 @@ from rmctl.cli.demo.processes import EXAMPLES, NODES, POOL, Processes
 from rmctl.cli.demo.workspace import Workspace, claim_workspace
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.flags import Flags
-from rmctl.cli.manifests.documents import Manifest, load
+from rmctl.cli.manifests.documents import load
+from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, print_info, safe

@@ -5,60 +5,43 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, Cause, Problem
-from rmctl.cli.manifests.file_inlining import BadFile, LocalBlob, inline_files
+from rmctl.cli.manifests.compose_detection import is_compose, read_project
+from rmctl.cli.manifests.compose_options import NO_OPTIONS, ComposeOptions
+from rmctl.cli.manifests.file_inlining import BadFile, inline_files
 from rmctl.cli.manifests.files import STDIN, Source, sources
-from rmctl.cli.output.terminal import safe
+from rmctl.cli.manifests.manifest import API_VERSION, Manifest
+from rmctl.cli.output.terminal import print_info, safe
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.json import read_json
 from rmctl.resources.documents.text import Lines, Malformed, Parsed, join_path
 from rmctl.resources.names import display_ref
 
-API_VERSION = "rmctl/v1"
 MAX_SPEC_BYTES = 1024 * 1024
 FLAT_ONLY = ("bundleId", "state", "replicaCount")
 
 
 @dataclass(frozen=True)
-class Manifest:
-    """A resource loaded from a file. `base` and `flat` map its field paths to paths in the file."""
+class FileOrigin:
+    """A document in a manifest file. `base` and `flat` map its field paths to paths in the file."""
 
-    document: Document
     source: str
     lines: Lines
     parsed: Parsed
     base: str = ""
     flat: bool = False
-    blobs: Sequence[LocalBlob] = ()
-
-    @property
-    def kind(self) -> str:
-        kind = self.document.get("kind")
-        return kind if isinstance(kind, str) else ""
-
-    @property
-    def metadata(self) -> Document:
-        metadata = self.document.get("metadata")
-        return metadata if isinstance(metadata, dict) else {}
-
-    @property
-    def name(self) -> str:
-        name = self.metadata.get("name")
-        return name if isinstance(name, str) else ""
-
-    @property
-    def project(self) -> str:
-        """The document's project, or an empty string if it sets none."""
-        project = self.metadata.get("project") or self.metadata.get("namespace") or ""
-        return project if isinstance(project, str) else ""
 
     def where(self, path: str) -> str:
         """Return the `FILE:LINE:COLUMN` of a field, or of its nearest ancestor that exists."""
         line, column = self.lines.at(self.parsed.position.find(self._in_file(path)).offset)
         return f"{safe(self.source)}:{line}:{column}"
+
+    def problem(self, cause: Cause) -> Problem:
+        return Problem(self.where(cause.field), str(cause))
 
     def _in_file(self, path: str) -> str:
         if self.flat:
@@ -66,24 +49,59 @@ class Manifest:
         return f"{self.base}.{path}" if self.base and path else self.base or path
 
 
-def load(names: Sequence[str], *, recursive: bool = False) -> list[Manifest]:
+def load(
+    names: Sequence[str], *, recursive: bool = False, compose: ComposeOptions = NO_OPTIONS, names_only: bool = False
+) -> list[Manifest]:
     """Load the documents from files and directories, in order. Files that contain no documents are skipped.
 
+    All compose files are merged into one bundle, which comes last. With `names_only`, that bundle has no spec.
     Raises BadManifest for the first invalid file, or if no file contains a document.
     """
     if not names:
         raise BadManifest([Problem("", messages.NO_INPUT)])
     manifests: list[Manifest] = []
+    compose_files: list[Source] = []
     has_documents = False
-    for source in sources(list(names), recursive=recursive):
+    for source, may_be_compose in _sources(names, recursive):
         lines = Lines(source.text)
-        for parsed in _read_documents(source, lines):
+        documents = None if is_compose(source) else _read_documents(source, lines)
+        if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
+            if not may_be_compose:
+                raise BadManifest([Problem(safe(source.name), messages.UNNAMED_COMPOSE_FILE)])
+            compose_files.append(source)
+            continue
+        for parsed in documents:
             has_documents = True
             manifests += _resources(source, lines, parsed, parsed.value, "")
-    if not has_documents:
+    if compose_files:
+        from rmctl.cli.manifests.compose import compose_manifest, compose_name_manifest
+
+        manifests.append((compose_name_manifest if names_only else compose_manifest)(compose_files, compose))
+    elif not has_documents:
         raise BadManifest([Problem(safe(STDIN if name == "-" else name), messages.EMPTY) for name in names])
+    else:
+        compose.reject()
     _check_duplicates(manifests)
     return manifests
+
+
+def _sources(names: Sequence[str], recursive: bool) -> Iterator[tuple[Source, bool]]:
+    """Yield each file, and whether it may be a compose file.
+
+    A compose project's directory stands for its compose file, since its other YAML files belong to the services. In
+    any other directory, merging the compose files could combine unrelated projects.
+    """
+    for name in names:
+        is_directory = name != "-" and Path(name).is_dir()
+        if is_directory and (project := read_project(Path(name))):
+            print_info(f"{name} is a compose project; reading only {' and '.join(source.name for source in project)}")
+            yield from ((source, True) for source in project)
+        else:
+            yield from ((source, not is_directory) for source in sources([name], recursive=recursive))
+
+
+def _has_services(value: Any) -> bool:
+    return isinstance(value, dict) and "services" in value and not value.keys() & {"kind", "bundleId"}
 
 
 def locate_causes(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> list[Problem]:
@@ -92,7 +110,9 @@ def locate_causes(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> lis
     for cause in causes:
         index = cause.document if cause.document is not None else 0 if len(manifests) == 1 else None
         known = index is not None and 0 <= index < len(manifests)
-        problems.append(Problem(manifests[index].where(cause.field) if known and index is not None else "", str(cause)))
+        problems.append(
+            manifests[index].origin.problem(cause) if known and index is not None else Problem("", str(cause))
+        )
     return problems
 
 
@@ -123,13 +143,13 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
             yield from _resources(source, lines, parsed, item, join_path(join_path(base, "items"), index))
         return
     flat = "kind" not in value and "bundleId" in value
-    if "services" in value and not value.keys() & {"kind", "bundleId"}:
+    if _has_services(value):
         raise _field_error(source, lines, parsed, join_path(base, "services"), messages.COMPOSE_FILE)
     document = _convert_flat_bundle(source, lines, parsed, value, base) if flat else value
     size = len(json.dumps(document.get("spec"), separators=(",", ":"), ensure_ascii=False).encode())
     if size > MAX_SPEC_BYTES:
         raise _field_error(source, lines, parsed, join_path(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
-    manifest = Manifest(document, source.name, lines, parsed, base, flat)
+    manifest = Manifest(document, FileOrigin(source.name, lines, parsed, base, flat))
     try:
         blobs = inline_files(document, source.name)
     except BadFile as error:

@@ -34,6 +34,7 @@ class BadFile(Exception):
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")
         self.field = field
+        self.problem = problem
 
 
 class NotText(NamedTuple):

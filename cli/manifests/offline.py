@@ -7,7 +7,8 @@ from typing import Any
 
 from rmctl.api.http import envelope
 from rmctl.cli.errors import BadManifest, Cause
-from rmctl.cli.manifests.documents import Manifest, locate_causes
+from rmctl.cli.manifests.documents import locate_causes
+from rmctl.cli.manifests.manifest import Manifest
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.validation import Invalid, parse
 

@@ -8,13 +8,15 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, request_deletions
+from rmctl.cli.client.compose_bundles import refuse_data_loss
+from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, preview_deletions, request_deletions
 from rmctl.cli.client.fetching import select_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
 from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, DeleteVolumes, EnvFiles
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
@@ -41,7 +43,7 @@ def delete(
     files: Annotated[
         list[str] | None,
         typer.Option(
-            "-f", "--filename", metavar="FILE", help="delete the resources in this file or directory; repeatable"
+            "-f", "--filename", metavar="FILE", help="manifest, compose file or directory to delete; repeatable"
         ),
     ] = None,
     selector: Annotated[
@@ -67,8 +69,15 @@ def delete(
     reason: Annotated[
         str, typer.Option("--reason", metavar="TEXT", help="reason to record in the audit log; required with --force")
     ] = "",
+    env_files: EnvFiles = None,
+    name: ComposeName = "",
+    delete_volumes: DeleteVolumes = False,
 ) -> int:
-    """Stop the resources' jobs and delete the resources. Exits 3 if a named resource does not exist, 7 on timeout."""
+    """Stop the resources' jobs and delete the resources.
+
+    Exits 2 if a compose file's bundle has volumes, unless --delete-volumes is passed. Exits 3 if a named resource does
+    not exist, and 7 on timeout.
+    """
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
     if dry_run not in ("", "server"):
@@ -78,8 +87,11 @@ def delete(
     if force and not reason:
         raise UsageError("--force requires --reason, which is recorded in the audit log")
     output_format = session.output("json", "yaml", "name")
+    compose = ComposeOptions(env_files, name=name)
+    if not files:
+        compose.reject()
     if selector is None:
-        targets = _targets(session, what or [], files or [], recursive)
+        targets = _targets(session, what or [], files or [], recursive, compose, delete_volumes=delete_volumes)
     elif files:
         raise UsageError("-l and -f cannot be combined")
     else:
@@ -111,16 +123,30 @@ def delete(
     return 0
 
 
-def _targets(session: Session, what: list[str], files: list[str], recursive: bool) -> list[Target]:
+def _targets(
+    session: Session,
+    what: list[str],
+    files: list[str],
+    recursive: bool,
+    compose: ComposeOptions,
+    *,
+    delete_volumes: bool,
+) -> list[Target]:
+    """Return the named resources, or those in the files in reverse order.
+
+    Raises UsageError if one of the files is a compose file and data would be lost, unless `delete_volumes` is true.
+    """
     if bool(what) == bool(files):
         raise UsageError("nothing to delete: specify KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
     if what:
         return named_targets(what, session.kind)
-    parsed = []
-    for manifest in load(files, recursive=recursive):
-        kind = session.kind(manifest.kind)
-        parsed.append(target_named(kind, manifest.name, manifest.project))
-    return parsed[::-1]
+    manifests = load(files, recursive=recursive, compose=compose, names_only=True)[::-1]
+    targets = [target_named(session.kind(manifest.kind), manifest.name, manifest.project) for manifest in manifests]
+    bundle = next((manifest.name for manifest in manifests if manifest.is_compose), None)
+    if bundle is not None and not delete_volumes:
+        alternative = session.scope_commands(f"keep it with `rmctl stop {bundle} --now`")
+        refuse_data_loss(preview_deletions(session, targets), alternative=alternative)
+    return targets
 
 
 def _select_by_label(session: Session, what: list[str], selector: str) -> list[Target]:

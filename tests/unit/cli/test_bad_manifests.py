@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.errors import CliError
-from rmctl.cli.manifests.documents import Manifest, load
+from rmctl.cli.manifests.documents import load
+from rmctl.cli.manifests.manifest import Manifest
 
 LoadError = Callable[..., str]
 
@@ -164,11 +165,8 @@ def billion_laughs() -> str:
         ("? [a]\n: b", "file.yaml:1:3: keys must be strings, got a list"),
         ("- a", "file.yaml:1:1: manifest must be an object or a List"),
         (
-            "services: {web: {image: nginx}}",
-            (
-                "file.yaml:1:1: a compose file is not a manifest; "
-                "define each service as a job in a bundle, starting from rmctl init bundle NAME"
-            ),
+            "services: {web: {image: nginx}}\n---\nkind: pool",
+            "file.yaml:1:1: a compose file cannot share a file with other documents; move it to its own file",
         ),
         ("just text", "file.yaml:1:1: manifest must be an object or a List"),
         ("# nothing\n", "file.yaml: empty manifest"),

@@ -1,0 +1,83 @@
+"""The extra steps for a bundle that comes from a compose file: its pool, the guard on its data, and its ports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rmctl.cli.client.deleting import NOT_FOUND
+from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.kinds import BUNDLE, JOB, POOL
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.client.undoing import Item, item_name
+from rmctl.cli.client.waiting import BUNDLE_LABEL
+from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.manifests.manifest import Manifest
+from rmctl.cli.views.wire import name, spec, status
+from rmctl.resources.names import ROLES
+
+DEFAULT_POOL = "default"
+
+
+def choose_pool(session: Session, manifests: Sequence[Manifest]) -> None:
+    """Set the pool of a compose file's bundle, unless --pool has. Raises UsageError if the choice is ambiguous."""
+    for manifest in manifests:
+        if manifest.is_compose and "pool" not in spec(manifest.document):
+            pool = _current_pool(session, manifest) or _default_pool(session, manifests)
+            manifest.document["spec"] = {"pool": pool, **spec(manifest.document)} if pool else spec(manifest.document)
+
+
+def _current_pool(session: Session, manifest: Manifest) -> str | None:
+    try:
+        return str(spec(fetch(session, Target(BUNDLE, manifest.name))).get("pool", DEFAULT_POOL))
+    except ApiStatusError as error:
+        if error.code != NOT_FOUND:
+            raise
+        return None
+
+
+def _default_pool(session: Session, manifests: Sequence[Manifest]) -> str | None:
+    """Return None if there are no pools, which the server explains."""
+    pools = {name(pool) for pool in fetch_all(session, POOL).items}
+    pools |= {manifest.name for manifest in manifests if manifest.kind.lower() == POOL.name}
+    if DEFAULT_POOL in pools:
+        return DEFAULT_POOL
+    if len(pools) > 1:
+        hint = f"pass --pool with one of {', '.join(sorted(pools))}"
+        raise UsageError(f'there are several pools, and none is named "{DEFAULT_POOL}"', hint=hint)
+    return next(iter(pools), None)
+
+
+def refuse_data_loss(items: Sequence[Item], *, alternative: str) -> None:
+    """Raise UsageError if a dry run's items delete volumes. `alternative` says how to keep the data."""
+    losses = [
+        f"{item_name(item)}: this would delete the data in {', '.join(map(_volume_name, item['deletesVolumes']))}"
+        for item in items
+        if item.get("deletesVolumes")
+    ]
+    if losses:
+        raise UsageError("; ".join(losses), hint=f"pass --delete-volumes to delete the data, or {alternative}")
+
+
+def _volume_name(volume: Item) -> str:
+    return f"volume {volume['name']} of {volume.get('job') or volume.get('replica')}"
+
+
+def endpoint_lines(session: Session, bundle: str) -> Iterator[str]:
+    """Yield the address of each port that the bundle's running jobs publish."""
+    for job in sorted(fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle}"}).items, key=name):
+        address = status(job).get("address")
+        if status(job).get("phase") != "running" or spec(job).get("role") != ROLES[0] or not address:
+            continue
+        for port in spec(job).get("requirements", {}).get("requiredHostPorts", ()):
+            yield f"{bundle}/{spec(job)['jobName']} listens on {_endpoint(port, address, status(job).get('node'))}"
+
+
+def _endpoint(port: str, node_address: str, node: object) -> str:
+    """Format a port such as `8180:80/tcp` or `127.0.0.1:8180:80/udp`."""
+    numbers, _, protocol = port.partition("/")
+    first, *rest = numbers.split(":")
+    suffix = "" if protocol == "tcp" else f"/{protocol}"
+    if "." in first:
+        return f"{first}:{rest[0]}{suffix} (only from node {node})"
+    return f"[{node_address}]:{first}{suffix}" if ":" in node_address else f"{node_address}:{first}{suffix}"

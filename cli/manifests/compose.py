@@ -1,0 +1,115 @@
+"""Turns the compose files on a command line into a bundle, using the real environment and file system."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+from rmctl.cli.compose import loader
+from rmctl.cli.compose.conversion import bundle_name, convert
+from rmctl.cli.compose.findings import Finding, Location, error
+from rmctl.cli.compose.result import Conversion
+from rmctl.cli.errors import BadManifest, Cause, Problem
+from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, read_project
+from rmctl.cli.manifests.compose_options import ComposeOptions
+from rmctl.cli.manifests.file_inlining import BadFile, inline_files
+from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, Source, sources
+from rmctl.cli.manifests.manifest import API_VERSION, Manifest, Secret
+from rmctl.cli.output.terminal import safe, warn
+
+
+@dataclass(frozen=True)
+class ComposeOrigin:
+    """Maps a bundle's fields to the compose keys that they came from."""
+
+    locate: Callable[[str, str], Finding]
+
+    def where(self, path: str) -> str:
+        return safe(str(self.locate(path, "").location))
+
+    def problem(self, cause: Cause) -> Problem:
+        return _problem(self.locate(cause.field, cause.message))
+
+
+def read_compose(names: Sequence[str], options: ComposeOptions) -> Conversion:
+    """Convert files and project directories, and print the warnings. Raises BadManifest."""
+    files: list[Source] = []
+    for name in names:
+        is_directory = name != "-" and Path(name).is_dir()
+        project = read_project(Path(name)) if is_directory else list(sources([name]))
+        if not project:
+            raise BadManifest([Problem(safe(name), f"this directory has no {DEFAULT_NAMES[0]}")])
+        files += project
+    return _convert(files, options)
+
+
+def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:
+    """Merge and convert the files, and print the warnings. Raises BadManifest."""
+    conversion = _convert(files, options)
+    try:
+        blobs = inline_files(conversion.document, str(conversion.directory / DEFAULT_NAMES[0]))
+    except BadFile as problem:
+        raise BadManifest([_problem(conversion.locate(problem.field, problem.problem))]) from None
+    secret = Secret(conversion.secret_name, conversion.secret_values) if conversion.secret_values else None
+    return Manifest(conversion.document, ComposeOrigin(conversion.locate), blobs, secret, is_compose=True)
+
+
+def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:
+    """Return a bundle with only a name, which works even if the services cannot be converted. Raises BadManifest."""
+    name, findings = loader.load_name(**_loader_arguments(files, options))
+    _report(findings)
+    assert name is not None, "there was no error"
+    document = {"apiVersion": API_VERSION, "kind": "bundle", "metadata": {"name": bundle_name(name)}}
+    origin = ComposeOrigin(lambda _field, message: error(Location(files[0].name), (), message))
+    return Manifest(document, origin, is_compose=True)
+
+
+def _convert(files: Sequence[Source], options: ComposeOptions) -> Conversion:
+    if override := find_unnamed_override(file.name for file in files):
+        warn(f"{override} is ignored because it was not named; add -f {quote(str(override))} to merge it")
+    loaded = loader.load(**_loader_arguments(files, options), profiles=options.profiles or ())
+    _report(loaded.findings)
+    assert loaded.project is not None, "there was no error"
+    conversion = convert(loaded.project, pool=options.pool or None)
+    _report(conversion.findings)
+    return conversion
+
+
+def _loader_arguments(files: Sequence[Source], options: ComposeOptions) -> dict[str, Any]:
+    """The files have been read already, and a pipe cannot be read twice. A pipe's project directory is the cwd."""
+    names = [STDIN if file.name.startswith(PIPE_DIRECTORIES) else file.name for file in files]
+    names = [
+        f"{name}-{index + 1}" if name == STDIN and STDIN in names[:index] else name for index, name in enumerate(names)
+    ]
+    contents = {os.path.abspath(name): file.text.encode() for name, file in zip(names, files, strict=True)}  # noqa: PTH100
+    return {
+        "files": [Path(name) for name in names],
+        "environment": os.environ,
+        "read": partial(_read, contents),
+        "cwd": Path.cwd(),
+        "name": options.name or None,
+        "env_files": [Path(name) for name in options.env_files or ()],
+    }
+
+
+def _read(contents: dict[str, bytes], path: Path) -> bytes:
+    data = contents.get(os.path.abspath(path))  # noqa: PTH100 - unlike `absolute`, it collapses ".."
+    return loader.read_file(path) if data is None else data
+
+
+def _report(findings: Sequence[Finding]) -> None:
+    """Print the warnings. Raises BadManifest with all errors."""
+    for finding in findings:
+        if not finding.is_error:
+            warn(str(finding))
+    if errors := [_problem(finding) for finding in findings if finding.is_error]:
+        raise BadManifest(errors)
+
+
+def _problem(finding: Finding) -> Problem:
+    return Problem(safe(str(finding.location)), finding.text)

@@ -1,0 +1,68 @@
+"""A resource that was loaded from a manifest or converted from a compose file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from rmctl.cli.errors import Cause, Problem
+from rmctl.cli.manifests.file_inlining import LocalBlob
+from rmctl.resources.canonical_json import Document
+
+API_VERSION = "rmctl/v1"
+
+
+class Origin(Protocol):
+    """Maps a document's field paths to locations in its file."""
+
+    def where(self, path: str) -> str:
+        """Return the location of a field, or of its nearest ancestor that exists."""
+        ...
+
+    def problem(self, cause: Cause) -> Problem:
+        """Describe a rejected field in the file's terms."""
+        ...
+
+
+@dataclass(frozen=True)
+class Secret:
+    """The secret keys to set together with a document."""
+
+    name: str
+    values: Mapping[str, str] = field(repr=False)
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """A document, with the archives and secret values that it refers to."""
+
+    document: Document
+    origin: Origin
+    blobs: Sequence[LocalBlob] = ()
+    secret: Secret | None = None
+    is_compose: bool = False
+
+    @property
+    def kind(self) -> str:
+        kind = self.document.get("kind")
+        return kind if isinstance(kind, str) else ""
+
+    @property
+    def metadata(self) -> Document:
+        metadata = self.document.get("metadata")
+        return metadata if isinstance(metadata, dict) else {}
+
+    @property
+    def name(self) -> str:
+        name = self.metadata.get("name")
+        return name if isinstance(name, str) else ""
+
+    @property
+    def project(self) -> str:
+        """The document's project, or an empty string if it sets none."""
+        project = self.metadata.get("project") or self.metadata.get("namespace") or ""
+        return project if isinstance(project, str) else ""
+
+    def where(self, path: str) -> str:
+        return self.origin.where(path)

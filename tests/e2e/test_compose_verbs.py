@@ -1,0 +1,218 @@
+"""`apply`, `plan`, `diff`, `validate` and `delete` with compose files, against a real API server without nodes."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.services import Caller
+from rmctl.cli.main import main
+from rmctl.store.auth.secrets import SecretFiles
+from tests.support.builders import a_pool
+from tests.support.cli_runs import CliResult
+from tests.support.http_serving import API, ApiServer, serving
+
+pytestmark = pytest.mark.quick
+PASSWORD = "correct-horse"
+COMPOSE = """\
+x-image: &image busybox:1
+services:
+  db:
+    image: *image
+    environment:
+      DB_PASSWORD: ${DB_PASSWORD:?is required}
+  web:
+    image: *image
+    ports: ["18180:80"]
+"""
+POOL = json.dumps({"apiVersion": "rmctl/v1", "kind": "pool", "metadata": {"name": "second"}, "spec": a_pool()})
+
+
+class Shop:
+    """A server with the pool `local`, and a compose project in the current directory."""
+
+    def __init__(self, server: ApiServer, files: SecretFiles, capture: pytest.CaptureFixture[str]) -> None:
+        self.server, self.files, self._capture = server, files, capture
+
+    def rmctl(self, line: str) -> CliResult:
+        code = main(["--server", f"http://127.0.0.1:{self.server.port}", *line.split()])
+        return CliResult(code, *self._capture.readouterr())
+
+    def spec(self, name: str = "shop") -> dict[str, Any]:
+        return dict(self.server.get(f"namespaces/default/bundles/{name}")["spec"])
+
+    def stored(self) -> tuple[list[str], list[str], tuple[str, ...]]:
+        """Return the bundles, the indexed secret keys, and the keys that have a value."""
+        return (
+            [item["metadata"]["name"] for item in self.server.get("namespaces/default/bundles")["items"]],
+            [item["key"] for item in self.server.get("namespaces/default/secrets")["items"]],
+            self.files.keys("default", "shop-compose"),
+        )
+
+
+NOTHING = ([], [], ())
+
+
+def write(path: str, text: str) -> None:
+    Path(path).parent.mkdir(exist_ok=True)
+    Path(path).write_text(text, encoding="utf-8")
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Shop]:
+    (tmp_path / "shop").mkdir()
+    monkeypatch.chdir(tmp_path / "shop")
+    monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "none.toml"))
+    write("compose.yaml", COMPOSE)
+    write(".env", f"DB_PASSWORD={PASSWORD}\n")
+    files = SecretFiles(tmp_path / "secrets", lambda: "key")
+    monkeypatch.setenv("RMCTL_TOKEN", "operator-token")
+    tokens = {"operator-token": Caller("otto", "operator"), "viewer-token": Caller("vera", "viewer")}
+    with serving(secrets=files, tokens=tokens) as server:
+        server.put_pool()
+        yield Shop(server, files, capsys)
+
+
+def test_apply_sets_the_secret_once_and_a_new_password_changes_only_its_job(shop: Shop) -> None:
+    created = shop.rmctl("apply -f compose.yaml")
+    assert created[:2] == (0, "secret/shop-compose: set db.DB_PASSWORD\nbundle/shop created\n"), created.err
+    assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == PASSWORD
+    before = shop.spec()
+    assert (before["pool"], PASSWORD in json.dumps(before)) == ("local", False)
+    assert shop.rmctl("apply -f compose.yaml")[:2] == (0, "bundle/shop unchanged\n")
+    assert shop.rmctl("diff -f compose.yaml") == (0, "", "")
+
+    write(".env", "DB_PASSWORD=battery-staple\n")
+    diff = shop.rmctl("diff -f compose.yaml")
+    assert (diff.code, diff.err) == (1, "secret/shop-compose: would set db.DB_PASSWORD\n")
+    assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == PASSWORD
+    assert (
+        shop.rmctl("apply -f compose.yaml").out == "secret/shop-compose: set db.DB_PASSWORD\nbundle/shop configured\n"
+    )
+    after = shop.spec()
+    assert [old == new for old, new in zip(before["jobs"], after["jobs"], strict=True)] == [False, True]
+    assert after["jobs"][0]["secretEnv"]["DB_PASSWORD"]["revision"] in diff.out
+
+
+@pytest.mark.parametrize(
+    ("command", "code"), [("plan", 0), ("diff", 1), ("validate", 0), ("apply --dry-run=server", 0)]
+)
+def test_a_preview_stores_nothing_and_prints_clean_json(shop: Shop, command: str, code: int) -> None:
+    write("compose.yaml", f"{COMPOSE}    labels: [team=web]\n")
+    result = shop.rmctl(f"{command} -f compose.yaml -o json")
+    assert (result.code, [item["name"] for item in json.loads(result.out)["items"]]) == (code, ["shop"]), result.err
+    assert result.err.startswith("rmctl: warning: compose.yaml:10: services.web.labels: ")
+    assert (shop.stored(), PASSWORD in result.out + result.err) == (NOTHING, False)
+
+
+def test_three_refusals_are_reported_with_their_lines_and_nothing_is_stored(shop: Shop) -> None:
+    """Acceptance scenario 10."""
+    write("compose.yaml", f"{COMPOSE}    privileged: true\n    imgae: busybox:2\n  api:\n    build: .\n")
+    result = shop.rmctl("apply -f compose.yaml")
+    assert (result.code, result.out, shop.stored()) == (2, "", NOTHING)
+    assert [line.split(": ")[1:4] for line in result.err.splitlines()] == [
+        ["error", "compose.yaml:10", "services.web.privileged"],
+        ["error", "compose.yaml:11", "services.web.imgae"],
+        ["error", "compose.yaml:13", "services.api.build"],
+    ]
+
+
+def test_a_rejected_batch_stores_no_secret_even_without_the_client_dry_run(shop: Shop) -> None:
+    result = shop.rmctl("apply -f compose.yaml --pool nowhere --delete-volumes")
+    assert (result.code, shop.stored()) == (2, NOTHING)
+    assert result.err.startswith("rmctl: error: compose.yaml")
+    assert 'pool "nowhere" not found' in result.err
+
+
+def test_a_password_that_was_set_by_hand_is_not_overwritten_silently(shop: Shop) -> None:
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    path = f"{API}/namespaces/default/secrets/shop-compose/db.DB_PASSWORD"
+    assert shop.server.client.put(path, json={"value": "by-hand"}).json()["revision"] == shop.files.digest("by-hand")
+    refused = shop.rmctl("apply -f compose.yaml")
+    assert (refused.code, refused.err.splitlines()[-1]) == (3, "hint: use --force-conflicts to overwrite it")
+    assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == "by-hand"
+    assert shop.rmctl("apply -f compose.yaml --force-conflicts").code == 0
+    assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == PASSWORD
+
+
+def test_a_viewer_cannot_send_secret_values_with_a_plan(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RMCTL_TOKEN", "viewer-token")
+    result = shop.rmctl("plan -f compose.yaml")
+    assert (result.code, "may not set secrets: this requires the operator role" in result.err) == (3, True), result
+
+
+def test_files_merge_in_order_and_mix_with_manifests(shop: Shop) -> None:
+    write("pool.yaml", POOL)
+    write("prod.yml", "services:\n  web: {image: busybox:2, ports: !reset []}\n  job: {image: a:1, profiles: [jobs]}\n")
+    write("prod.env", "DB_PASSWORD=production\n")
+    flags = "-f compose.yaml -f pool.yaml -f prod.yml --env-file prod.env --profile jobs --pool second --name my_shop"
+    assert shop.rmctl(f"plan {flags}").err.endswith(f"Next: rmctl apply {flags}\n")
+    assert shop.rmctl(f"apply {flags} -o name")[:2] == (0, "pool/second\nbundle/my-shop\n")
+    spec = shop.spec("my-shop")
+    assert {job["jobName"]: job["image"] for job in spec["jobs"]} == {
+        "db": "busybox:1",
+        "web": "busybox:2",
+        "job": "a:1",
+    }
+    assert (spec["pool"], shop.files.value("default", "my-shop-compose", "db.DB_PASSWORD")) == ("second", "production")
+
+
+def test_a_bundle_stays_in_its_pool_and_a_new_one_needs_a_choice(shop: Shop) -> None:
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    shop.server.put_pool("second")
+    assert shop.rmctl("apply -f compose.yaml").out == "bundle/shop unchanged\n"
+    result = shop.rmctl("apply -f compose.yaml --name other")
+    assert (result.code, result.err.splitlines()[-1]) == (2, "hint: pass --pool with one of local, second")
+
+
+def test_an_override_file_is_merged_for_a_directory_and_reported_for_a_file(shop: Shop) -> None:
+    write("compose.override.yaml", "services:\n  web: {image: busybox:2}\n")
+    write("prometheus.yml", "scrape_configs: []\n")
+    assert shop.rmctl("validate -f compose.yaml").err == (
+        "rmctl: warning: compose.override.yaml is ignored because it was not named; "
+        "add -f compose.override.yaml to merge it\n"
+    )
+    assert shop.rmctl("validate -f compose.yaml -f ./compose.override.yaml").err == ""
+    result = shop.rmctl("apply -f .")
+    assert result.err.startswith(". is a compose project; reading only compose.yaml and compose.override.yaml\n")
+    assert shop.spec()["jobs"][1]["image"] == "busybox:2"
+
+
+@pytest.mark.parametrize("text", [COMPOSE, '{"services": {"web": {"image": "busybox:1"}}}'], ids=["yaml", "json"])
+def test_stdin_belongs_to_the_current_directory(shop: Shop, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    read_end, write_end = os.pipe()
+    os.write(write_end, text.encode())
+    os.close(write_end)
+    with os.fdopen(read_end) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert shop.rmctl("apply -f - -o name")[:2] == (0, "bundle/shop\n")
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("apply -f manifests", "manifests/stack.yaml: this is a compose file; name it with its own -f"),
+        ("apply -f manifests/pool.yaml --profile a", "--profile applies only to compose files"),
+        ("delete bundle/shop --name other", "--name applies only to compose files"),
+        ("apply -f compose.yaml --env-file none.env", "none.env: cannot read the file"),
+    ],
+)
+def test_misuse_is_rejected(shop: Shop, command: str, error: str) -> None:
+    write("manifests/pool.yaml", POOL)
+    write("manifests/stack.yaml", COMPOSE)
+    result = shop.rmctl(command)
+    assert (result.code, f"rmctl: error: {error}" in result.err, shop.stored()) == (2, True, NOTHING), result
+
+
+def test_delete_needs_only_the_project_name(shop: Shop) -> None:
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    Path(".env").unlink()
+    assert shop.rmctl("apply -f compose.yaml").code == 2
+    assert shop.rmctl("delete -f compose.yaml") == (0, "bundle/shop deleted\n", "")
+    assert shop.rmctl("undo bundle/shop").code == 0
+    assert shop.stored() == (["shop"], ["db.DB_PASSWORD"], ("db.DB_PASSWORD",))
