@@ -82,7 +82,7 @@ class Draft(Tx):
             self._journal.rows.append((statement, values, about))
         return True
 
-    def write(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:  # noqa: ARG002
+    def write(self, *_arguments: object, **_options: object) -> Any:
         self._checkpoint()
         if self._journal is not None:
             self._journal.is_complete = False

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from functools import lru_cache
+from itertools import cycle
 from operator import attrgetter
 from typing import Any
 
@@ -56,6 +57,8 @@ _fell_silent = prepared(
     .order_by(node_facts.c.node)
 )
 _update_facts = prepared(update(node_facts).where(node_facts.c.node == bindparam("b_node")))
+_NODES = tuple(f"n{number}" for number in range(32))
+_update_many_facts = prepared(update(node_facts).where(node_facts.c.node.in_([bindparam(name) for name in _NODES])))
 _ordered = select(instances).order_by(instances.c.uid, instances.c.attempt, instances.c.id)
 _instances = prepared(_ordered)
 _instances_on = prepared(_ordered.where(instances.c.node == bindparam("n")))
@@ -140,9 +143,14 @@ def newly_silent(tx: Tx, *, after: float, until: float, started: float) -> tuple
 
 
 def heartbeat(tx: Tx, *names: str) -> None:
-    """Record a heartbeat for each node at the server's current time. Adds no revision and enqueues nothing."""
-    if names:
-        tx.write(_update_facts, [{"b_node": node, "last_heartbeat": tx.now, "connected": 1} for node in names])
+    """Record a heartbeat for each node at the server's current time. Adds no revision and enqueues nothing.
+
+    Nodes share statements, because each execution hands the GIL to the event loop while the write lock is held.
+    """
+    groups = (names[first : first + len(_NODES)] for first in range(0, len(names), len(_NODES)))
+    values = [dict(zip(_NODES, cycle(group)), last_heartbeat=tx.now, connected=1) for group in groups]
+    if values:
+        tx.write(_update_many_facts, values, scopes=[{"node": name} for name in names])
 
 
 def set_connected(tx: Tx, node: str, connected: bool) -> None:

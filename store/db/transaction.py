@@ -256,8 +256,13 @@ class Tx:
             if self.read_ahead is not None:
                 self.read_ahead.invalidate(table, deleted)
 
-    def write(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
-        """Like `execute`, but also evict the cached rows that may be affected. Raises ReadOnly in a snapshot."""
+    def write(
+        self, statement: Statement | Executable, parameters: Parameters = None, scopes: Sequence[Scope] = ()
+    ) -> Any:
+        """Like `execute`, but also evict the cached rows that may be affected. Raises ReadOnly in a snapshot.
+
+        `scopes` lists the rows that a prepared statement selects with IN, so that the rest of its table stays cached.
+        """
         if not self.writable:
             raise ReadOnly
         if self.read_ahead is not None:
@@ -265,9 +270,8 @@ class Tx:
         if isinstance(statement, Statement):
             self.buffer.flush()
             cursor = statement.run(self._driver, self._dialect, parameters)
-            if (self._pinned.is_pipelining and _evicts_little(statement, parameters)) or cursor.rowcount:
-                for values in _rows_of(parameters):
-                    scope = statement.scope(values)
+            if scopes or (self._pinned.is_pipelining and _evicts_little(statement, parameters)) or cursor.rowcount:
+                for scope in scopes or map(statement.scope, _rows_of(parameters)):
                     self.cache.invalidate(statement.table, scope)
                     self._invalidate_cascades(statement, scope)
             return cursor
