@@ -37,6 +37,7 @@ from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
+from rmctl.resources.values import cache_last
 
 MODEL = "gpuModel"
 DEVICE_LIMITS = "devices.limits"
@@ -213,6 +214,11 @@ def policy_of(
     pool: PoolSpec, scheduling: Scheduling = DEFAULT_SCHEDULING, *, archived: bool = False, supply: Supply = NO_SUPPLY
 ) -> PoolPolicy:
     """Return the pool's placement policy. An archived pool is being deleted and accepts no new jobs."""
+    return _policy_of(pool, scheduling, archived, supply)
+
+
+@cache_last
+def _policy_of(pool: PoolSpec, scheduling: Scheduling, archived: bool, supply: Supply) -> PoolPolicy:
     tiers = tuple(_tier(tier, scheduling, supply, pool.limits.spend_per_hour) for tier in pool.tiers)
     return scheduling.of(PoolPolicy(tiers=tiers, archived=archived, provisioning=bool(scheduling.clouds)), pool)
 

@@ -103,11 +103,20 @@ def next_batch(
     members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
 ) -> Batch:
     """Compute the next batch. Jobs that had not passed on an earlier version go first; the rest keep their order."""
+    if _is_idle(members, policy, previous):
+        return Batch(RolloutProgress(target=version.target))
     rollout = _Rollout.resume(members, version, policy, previous, now)
     halt = rollout.find_halt()
     release = [] if halt is not None else [member.name for member in rollout.choose()]
     release = release or [member.name for member in rollout.outdated() if member.splits_gang]
     return rollout.after_release(release).batch(tuple(release), halt)
+
+
+def _is_idle(members: Sequence[Member], policy: Policy, previous: RolloutProgress) -> bool:
+    """Return True if no rollout is in progress and none can begin, which is the case in most reconciles."""
+    beginning = ("outdated", "missing") if policy.watches_new_groups else ("outdated",)
+    in_progress = previous.groups or previous.awaited or previous.halt
+    return not in_progress and all(member.state not in beginning for member in members)
 
 
 def promoted(progress: RolloutProgress) -> RolloutProgress:

@@ -1,12 +1,15 @@
-"""Fast copying of frozen dataclasses."""
+"""Fast copying and caching of frozen values."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, cached_property
-from typing import Any, TypeVar
+from operator import is_
+from typing import Any, TypeVar, TypeVarTuple
 
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 
 def changed(value: T, /, **fields: Any) -> T:
@@ -27,3 +30,17 @@ def _is_plain(cls: type) -> bool:
     members = [member for base in cls.__mro__ for member in vars(base).values()]
     derives = hasattr(cls, "__post_init__") or any(isinstance(member, cached_property) for member in members)
     return not derives and "__slots__" not in vars(cls)
+
+
+def cache_last(function: Callable[[*Arguments], T]) -> Callable[[*Arguments], T]:
+    """Reuse a pure function's last result if it is called with the same objects, which need not be hashable."""
+    last: tuple[tuple[object, ...], T] | None = None
+
+    def call(*arguments: *Arguments) -> T:
+        nonlocal last
+        entry = last  # read once, because other threads may replace it
+        if entry is None or not all(map(is_, entry[0], arguments)):
+            entry = last = arguments, function(*arguments)
+        return entry[1]
+
+    return call

@@ -101,7 +101,8 @@ class Backlog:
         shape: Hashable = resource.uid
         request = None
         if isinstance(resource, Job) and resource.uid not in self._unblocked:
-            shape, request = shape_of(resource, self.view, by_name=self._by_name)
+            known = before.request if before is not None and before.resource.spec is resource.spec else None
+            shape, request = shape_of(resource, self.view, by_name=self._by_name, request=known)
             if self.policy is not None and shape != resource.uid:
                 shape = (resource.project, shape) if self._contender(resource).nomination is None else resource.uid
         arrival = next(self._arrivals) if before is None else before.arrival
@@ -390,12 +391,16 @@ def _lacks_capacity(resource: Pending) -> bool:
     return has_missed and _reason(resource) not in FROZEN_REASONS
 
 
-def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Request | None]:
+def shape_of(
+    job: Job, view: FleetView, *, by_name: bool, request: Request | None = None
+) -> tuple[Hashable, Request | None]:
     """Return the job's shape and placement request. Jobs with the same shape fit on the same nodes.
 
     Rules that refer to sibling jobs are compared as written, not resolved to nodes, so a shape never goes stale. Jobs
     that are waiting for something other than capacity are enqueued by other events, and are grouped by their reason for
     waiting. An array that has slots and needs more has a shape of its own.
+
+    Pass `request` if it is known from an earlier call with the same spec.
     """
     status = job.status
     state = (_reason(job), status.data_node, status.queue is None)
@@ -404,7 +409,7 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
     is_growing = status.phase != "pending"
     if not is_growing and (not has_missed or status.observed_generation != job.generation):
         return state, None
-    request = request_for(job.ref, job.spec, (), view)
+    request = request or request_for(job.ref, job.spec, (), view)
     own = {request.owner}
     reservations = frozenset(claim.reservation for claim in view.held_for(request.holders))
     shape = (

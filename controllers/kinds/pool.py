@@ -127,7 +127,7 @@ class PoolController:
         )
         troubles = _troubles(resource, view, tiers)
         pool_conditions = (
-            *_conditions(resource, view, silent, unhealthy_nodes, troubles.values()),
+            *_conditions(resource, view, cap, silent, unhealthy_nodes, troubles.values()),
             *_provider_state(resource, troubles),
             *_churn(resource, reclaims, recommendations),
             *retained_volumes.pool_conditions(view.nodes),
@@ -316,6 +316,7 @@ def _vcpu(node: Node, part: str) -> float:
 def _conditions(
     pool: Pool,
     view: PoolView,
+    cap: float,
     silent: Silence,
     unhealthy_nodes: Silence,
     troubles: Iterable[str],
@@ -343,7 +344,8 @@ def _conditions(
         yield condition("Ready", True, "HasCapacity", f"has no nodes and {state}{all_notes}")
     elif view.nodes:
         nodes = [node for node in view.nodes if not _is_abandoned(node)]
-        cap, abandoned = sum(_vcpu(node, "cap") for node in nodes), len(view.nodes) - len(nodes)
+        if abandoned := len(view.nodes) - len(nodes):
+            cap = sum(_vcpu(node, "cap") for node in nodes)
         parts = [
             counted(len(nodes), "node"),
             f"{view.claimed:g} of {cap:g} vCPU claimed",

@@ -1,4 +1,4 @@
-"""`changed` is equivalent to `dataclasses.replace` for every kind of dataclass."""
+"""`changed` is equivalent to `dataclasses.replace` for every kind of dataclass, and `cache_last` to a call."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import cached_property
 
 import pytest
 
-from rmctl.resources.values import changed
+from rmctl.resources.values import cache_last, changed
 
 
 @dataclass(frozen=True)
@@ -54,3 +54,11 @@ def test_an_unknown_field_is_an_error():
 def test_a_copy_is_validated():
     with pytest.raises(ValueError, match="negative size"):
         changed(Validated("a", 1), size=-1)
+
+
+def test_the_last_result_is_reused_only_for_the_same_objects() -> None:
+    concatenated, left, right = cache_last(list.__add__), [1], [2]
+    first = concatenated(left, right)
+    assert concatenated(left, right) is first
+    assert concatenated(left, [2]) is not first
+    assert concatenated(right, left) == [2, 1]
