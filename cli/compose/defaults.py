@@ -62,7 +62,7 @@ class Defaults:
             entries["labels"] = Mapping(labels, entries.get("labels", files).location)
         if isinstance(build := entries.get("build"), Mapping):
             entries["build"] = self._build(build)
-        if not entries_of(entries.get("networks")) and not value_of(entries.get("network_mode")):
+        if not entries_of(entries.get("networks")) and "network_mode" not in entries:
             entries["networks"] = Mapping({"default": Scalar(None, location)}, location)
         if dependencies := self._dependencies(entries):
             entries["depends_on"] = Mapping(dependencies, entries.get("depends_on", service).location)

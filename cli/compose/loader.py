@@ -138,7 +138,8 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
         report.error(start, (), "the file is empty")
 
     services = find(merged, "services") or Mapping({}, start)
-    skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES")))
+    # Compose treats an empty variable as the profile "", so `profiles: ["${PROFILE}"]` is active by default.
+    skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES") or [""]))
     skipped_names = {service.name for service in skipped}
     active = {key: service for key, service in entries_of(services).items() if key not in skipped_names}
     entries = entries_of(merged) | {
@@ -179,13 +180,14 @@ def _project_name(
             rule = "use lowercase letters, digits, - and _, and start with a letter or digit"
             report.error(start, (), f"invalid {subject}: {rule}")
         return name
-    written = [node for document in documents if value_of(node := find(document, "name")) and node]
-    candidates = [value_of(interpolate(node, variables, report, ("name",))) for node in written[-1:]]
-    for candidate in (*candidates, directory.name):
-        if name := re.sub("[^a-z0-9_-]", "", str(candidate or "").lower()).lstrip("_-"):
-            return name
-    report.error(start, (), f'cannot derive a project name from the directory "{directory}"; pass --name')
-    return ""
+    written = [node for document in documents if (node := find(document, "name")) and value_of(node)]
+    text = value_of(interpolate(written[-1], variables, report, ("name",))) if written else directory.name
+    name = re.sub("[^a-z0-9_-]", "", str(text or "").lower()).lstrip("_-")
+    if not name and written:
+        report.error(written[-1].location, ("name",), "the project name has no letters or digits")
+    elif not name:
+        report.error(start, (), f'cannot derive a project name from the directory "{directory}"; pass --name')
+    return name
 
 
 def _skipped_services(services: Node, active: Sequence[str]) -> Iterator[SkippedService]:

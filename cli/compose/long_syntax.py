@@ -209,6 +209,16 @@ def _container_port(node: Node, scope: Scope) -> Node:
     return port
 
 
+def _protocol(node: Node, scope: Scope) -> Node:
+    protocol = string(node, scope)
+    return one_of("tcp", "udp", "sctp")(rewritten(protocol, str(protocol.value).lower()), scope)
+
+
+def _name_server(node: Node, scope: Scope) -> Node:
+    """An empty string, which usually comes from an unset variable, is left out."""
+    return Scalar(None, node.location) if value_of(node) == "" else string(node, scope)
+
+
 def _mount(node: Node, scope: Scope) -> Node:
     mount = MOUNT(node if isinstance(node, Mapping) else mount_mapping(string(node, scope), scope), scope)
     if value_of(find(mount, "type")) == "bind":
@@ -309,7 +319,7 @@ PORT = _record(
     target=_container_port,
     published=stringified,
     host_ip=ip_address,
-    protocol=one_of("tcp", "udp", "sctp"),
+    protocol=_protocol,
     **_each(string, "name mode app_protocol"),
 )
 MOUNT = _record(
@@ -322,7 +332,7 @@ MOUNT = _record(
     consistency=string,
     bind=_record(create_host_path=boolean, selinux=one_of("z", "Z"), propagation=string, recursive=string),
     volume=_record(nocopy=boolean, subpath=string, labels=_labels),
-    tmpfs=_record(size=size, mode=integer),
+    tmpfs=_record(size=size, mode=file_mode),
     image=_record(subpath=string),
 )
 DEVICE = _record("source", **_each(string, "source target permissions"))
@@ -376,6 +386,7 @@ SERVICE = _record(
     depends_on=_names_or_mapping_of(DEPENDENCY, _dependency),
     deploy=DEPLOY,
     devices=_list_of(_device),
+    dns=_one_or_list_of(_name_server),
     env_file=_one_or_list_of(_abbreviated("path", _record("path", path=host_path, required=boolean, format=string))),
     environment=_variables,
     extends=_abbreviated("service", _record("service", service=string, file=host_path)),
@@ -396,7 +407,7 @@ SERVICE = _record(
     **_each(_labels, "annotations labels sysctls"),
     **_each(HOOKS, "pre_start post_start pre_stop"),
     **_each(_list_of(stringified), "expose group_add"),
-    **_each(_one_or_list_of(string), "dns dns_search tmpfs"),
+    **_each(_one_or_list_of(string), "dns_search tmpfs"),
     **_each(size, "mem_limit mem_reservation mem_swappiness memswap_limit shm_size"),
     **_each(boolean, "attach init oom_kill_disable privileged read_only stdin_open tty use_api_socket"),
     **_each(integer, "cpu_count cpu_percent cpu_period cpu_quota cpu_shares oom_score_adj pids_limit scale"),

@@ -45,7 +45,7 @@ def unique(items: Iterable[Node], path: KeyPath) -> tuple[Node, ...]:
 
 
 def _identity(item: Node, list_key: str | int) -> Hashable:
-    def field(key: str) -> Hashable:
+    def field(key: str) -> str | float | None:
         return value_of(find(item, key))
 
     match list_key:

@@ -31,6 +31,8 @@ class Project:
     - `extra_hosts` maps each host name to a list of addresses.
     - A secret or config with `environment` also has that variable's value, as `content`.
     - Zero, false and empty values are retained.
+    - A date stays as written, where compose reformats it.
+    - `!reset` also removes a variable that was set in list syntax.
 
     As in compose, `extends` and `env_file` are resolved and removed, and so are unused networks, volumes, secrets and
     configs. A variable in `environment` that has no value anywhere is null.
@@ -40,7 +42,7 @@ class Project:
     directory: Path
     document: Mapping
     env_files: tuple[Path, ...] = ()
-    """The absolute paths of `.env`, and of every `--env-file` and `env_file`."""
+    """The absolute paths of `.env` and of every `--env-file` and `env_file`, if they exist."""
     skipped: tuple[SkippedService, ...] = ()
 
 

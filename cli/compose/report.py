@@ -16,7 +16,7 @@ class TooLarge(Exception):
     """Aliases, variables, ranges or `extends` expand beyond the limits, which ends the load."""
 
     def __init__(self, location: Location, limit: str) -> None:
-        super().__init__(f"the project expands to more than {limit}; check for aliases or variables that multiply")
+        super().__init__(f"the project expands to more than {limit}; check its aliases, variables and port ranges")
         self.location = location
 
 

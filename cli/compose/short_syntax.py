@@ -23,6 +23,8 @@ PORT = re.compile(
     rf"(?:(?:\[(?P<ipv6>.*)\]:|(?P<ip>.*):)?(?P<published>{PORT_RANGE})?:)?(?P<target>{PORT_RANGE})(?:/(?P<protocol>\w*))?"
 )
 PORT_SYNTAX = "[[IP:]HOST_PORT:]CONTAINER_PORT[/PROTOCOL]"
+VALUES_PER_PORT = 25
+"""What a port counts against the size limit, which allows 20,000 of them."""
 PROPAGATION_MODES = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 DESKTOP_OPTIONS = ("cached", "delegated", "consistent")
 
@@ -51,7 +53,8 @@ def command_words(command: Scalar, scope: Scope) -> Sequence:
             words.append([])
             in_word = True
         start, end = token.span(kind)
-        words[-1] += _unescaped(slicer, start, end) if kind in ("double", "escape") else slicer.parts(start, end)
+        has_escapes = kind in ("double", "escape") and not in_backquotes
+        words[-1] += _unescaped(slicer, start, end) if has_escapes else slicer.parts(start, end)
     if in_backquotes:
         raise Invalid("the command has an unmatched backquote")
     return Sequence(tuple(joined(word, command.location) for word in words), command.location)
@@ -76,14 +79,14 @@ def port_mappings(port: Scalar, scope: Scope) -> Iterator[Mapping]:
         if match[group]:
             shared["host_ip"] = ip_address(slicer.cut(*match.span(group)), scope)
     if match["protocol"]:
-        shared["protocol"] = rewritten(slicer.cut(*match.span("protocol")), match["protocol"].lower())
+        shared["protocol"] = slicer.cut(*match.span("protocol"))
     targets = _port_range(match["target"], port)
     published = [str(number) for number in _port_range(match["published"], port)] if match["published"] else []
     if len(targets) == 1 and len(published) > 1:
         published = [f"{published[0]}-{published[-1]}"]
     if published and len(published) != len(targets):
         raise Invalid(f"the host and container port ranges in {port.quoted} differ in length")
-    scope.report.spend(port.location, 5 * len(targets))
+    scope.report.spend(port.location, VALUES_PER_PORT * len(targets))
     for index, target in enumerate(targets):
         entries = {**shared, "target": replace(slicer.cut(*match.span("target")), value=target)}
         if published:

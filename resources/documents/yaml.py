@@ -26,6 +26,7 @@ from ruamel.yaml.events import (
 )
 from ruamel.yaml.reader import ReaderError
 from ruamel.yaml.resolver import VersionedResolver
+from ruamel.yaml.scanner import Scanner
 
 from rmctl.resources.canonical_json import MAX_DEPTH
 from rmctl.resources.documents.json import NOT_UNICODE, checked_float, checked_integer, json_value, read_json
@@ -96,7 +97,7 @@ def _parse(text: str) -> list[Parsed]:
 def yaml_events(text: str) -> Iterator[Event]:
     """Yield a bounded number of parser events. Raises Malformed, with an explanation of the syntax error."""
     yaml = YAML(typ="safe", pure=True)
-    yaml.Resolver = _Yaml12
+    yaml.Resolver, yaml.Scanner = _Yaml12, _TabScanner
     try:
         for count, event in enumerate(yaml.parse(io.StringIO(text))):
             if count > MAX_EVENTS:
@@ -131,6 +132,25 @@ class _Yaml12(VersionedResolver):
     @property
     def processing_version(self) -> tuple[int, int]:
         return (1, 2)
+
+
+class _TabScanner(Scanner):
+    """Accepts tabs between tokens and inside plain scalars, as the specification does, but not as indentation."""
+
+    def scan_to_next_token(self) -> None:
+        super().scan_to_next_token()
+        while self.reader.peek() == "\t" and not self.allow_simple_key:
+            self.reader.forward()
+            super().scan_to_next_token()
+
+    def scan_plain_spaces(self, indent: Any, start_mark: Any) -> Any:
+        length = 0
+        while self.reader.peek(length) in " \t":
+            length += 1
+        blanks = self.reader.prefix(length)
+        self.reader.forward(length)
+        line_breaks = super().scan_plain_spaces(indent, start_mark)
+        return [blanks] if blanks and line_breaks == [] else line_breaks
 
 
 @dataclass

@@ -20,6 +20,12 @@ from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs import handover
 from rmctl.agent.jobs.environment import fill
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
+from rmctl.cli.compose.env_files import parse_env_file
+from rmctl.cli.compose.findings import Location
+from rmctl.cli.compose.interpolation import interpolate
+from rmctl.cli.compose.nodes import Origin, Part, Scalar, Variable
+from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.strings import literal
 from rmctl.resources import selectors
 from rmctl.resources.canonical_json import MAX_DEPTH, canonical, depth
 from rmctl.resources.documents.json import json_value, read_json
@@ -28,6 +34,8 @@ from rmctl.resources.substitution import reference_names, with_values
 
 REJECTED = object()
 VALUES = {"a": "1", "port": "${a}", "param.x": "$", "": "}"}
+CONFIDENTIAL = "§"
+COMPOSE_VARIABLES = {"S": (Part(f"{CONFIDENTIAL}$S", (Variable("S", Origin.SHELL),)),), "E": ()}
 MAX_READ_BYTES = 16 * 1024 * 1024
 """A buffered read allocates the full requested size, however few bytes arrive."""
 
@@ -115,6 +123,42 @@ def _split_references(text: str) -> Iterator[tuple[str, str | None]]:
             end, name = at + 1, None
         yield text[at:end], name
         at = end
+
+
+def check_interpolation(data: bytes) -> None:
+    """A string expands or is reported, `$$` protects any text, and a variable's value is always attributed to it."""
+    text, location = data.decode(errors="replace").replace(CONFIDENTIAL, ""), Location("compose.yaml", 1)
+    report = Report()
+    escaped = interpolate(literal(text.replace("$", "$$"), location), COMPOSE_VARIABLES, report)
+    assert (escaped, report.findings) == (literal(text, location), ())
+    expanded = interpolate(literal(text, location), COMPOSE_VARIABLES, report)
+    assert isinstance(expanded, Scalar)
+    assert (expanded.value is None) == report.has_errors
+    assert "".join(part.text for part in expanded.parts) == (expanded.value or "")
+    assert all(part.text and (CONFIDENTIAL in part.text) == part.is_external for part in expanded.parts)
+    assert CONFIDENTIAL not in f"{expanded.quoted} {report.findings}"
+
+
+def check_env_file(data: bytes) -> None:
+    """Findings have a line and quote no value, and every parsed value survives being written back in quotes."""
+
+    def parse(text: str, report: Report, *, is_raw: bool = False) -> dict[str, Scalar]:
+        with report.size_limits():
+            return parse_env_file(text, ".env", report, outer=COMPOSE_VARIABLES, earlier={}, is_raw=is_raw)
+        return {}
+
+    text = data.decode(errors="surrogateescape")
+    for is_raw in (True, False):
+        report = Report()
+        assigned = parse(text, report, is_raw=is_raw)
+        for finding in report.findings:
+            assert 1 <= finding.location.line <= text.count("\n") + 1
+            assert CONFIDENTIAL not in finding.message
+        assert all(part.is_external for value in assigned.values() for part in value.parts)
+    for scalar in assigned.values():
+        if "\0" not in (value := str(scalar.value)) and len(value) < len(text):
+            quoted = re.sub(r'[\\"$]', r"\\\g<0>", value)
+            assert parse(f'A="{quoted}"', Report())["A"].value == value
 
 
 def check_selector(data: bytes) -> None:
@@ -250,6 +294,34 @@ TARGETS = {
         check_substitution,
         (b"--port=${port} $${a} ${param.x}{a}", b"${a${}"),
         (b"${", b"$${", b"}", b"${a}", b"${port}"),
+    ),
+    "interpolation": Target(
+        check_interpolation,
+        (b"a $S ${S} $$S ${U:-${E-x}} ${S:+-p $S}", b"${U:?why} ${S:-{a}}"),
+        (
+            b"$",
+            b"${",
+            b"}",
+            b"{",
+            b"S",
+            b"E",
+            b"U",
+            b"${S",
+            b"${E",
+            b"${U",
+            b":-",
+            b"-",
+            b":+",
+            b"+",
+            b":?",
+            b"?",
+            b"\n",
+        ),
+    ),
+    "env-file": Target(
+        check_env_file,
+        (b'# a\nexport A=1 # b\nB = "$A\\n\\""\nC=\'$A\n\'\nS\nD: ${U:-d}', "A=§${B?§}\n§ §".encode()),
+        (b"\nA=", b"\nB=", b"$A", b"${S}", b"${U:-", b"}", b"export ", b" #", b'"', b"'", b"\\", b"\n", "§".encode()),
     ),
     "selector": Target(
         check_selector,

@@ -1,0 +1,1 @@
+"""Compares the compose loader with `docker-compose config`."""
