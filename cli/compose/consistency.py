@@ -7,7 +7,7 @@ from graphlib import CycleError, TopologicalSorter
 
 from rmctl.cli.compose.defaults import SECTIONS, references
 from rmctl.cli.compose.findings import KeyPath
-from rmctl.cli.compose.nodes import Mapping, Node, Scalar, entries_of, find, value_of
+from rmctl.cli.compose.nodes import Mapping, Node, Scalar, entries_of, find, items_of, value_of
 from rmctl.cli.compose.report import Report
 
 SYNONYMS = {
@@ -30,8 +30,11 @@ def check_consistency(document: Mapping, skipped: Collection[str], report: Repor
     _check_container_names(services, report)
     _check_cycles(services, report)
     for section, keys in CONTENT_KEYS.items():
+        mounts = (mount for service in services.values() for mount in items_of(find(service, section)))
+        mounted = {value_of(find(mount, "source")) for mount in mounts}
         for name, resource in entries_of(find(document, section)).items():
-            _check_content(resource, (section, name), keys, report)
+            if name in mounted:  # the others are used only by builds
+                _check_content(resource, (section, name), keys, report)
 
 
 def _check_references(document: Mapping, service: Node, path: KeyPath, report: Report) -> None:

@@ -138,6 +138,14 @@ def test_deliberate_differences_from_compose(text: str, key: str, expected: obje
     assert plain(app(APP + text, key)) == expected
 
 
+def test_a_secret_needs_its_variable_only_if_a_container_uses_it() -> None:
+    secrets = "secrets: {token: {environment: TOKEN}}\n"
+    assert findings(APP + "    build: {secrets: [token]}\n" + secrets) == []
+    assert findings(APP + "    secrets: [token]\n" + secrets) == [
+        'compose.yaml:5: secrets.token.environment: variable "TOKEN" is not set; set it in .env or the shell'
+    ]
+
+
 def test_all_errors_are_reported_together_and_once() -> None:
     assert findings(
         """\
@@ -181,8 +189,8 @@ B 2
             "or quote the value"
         ),
         (
-            "compose.yaml:13: services.db.command: no shell runs this command, so it ends at the first ;, &, |, < or >; "
-            "use sh -c '...'"
+            "compose.yaml:13: services.db.command: no shell runs this command, "
+            "so it ends at the first ;, &, |, < or >; use sh -c '...'"
         ),
         'compose.yaml:14: services.db.depends_on: service "cache" not found',
     ]
