@@ -31,6 +31,7 @@ from rmctl.agent.hardware.inventory import DEVICE_LIMITS
 from rmctl.agent.jobs import log_space
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import shut_down
+from rmctl.agent.jobs.permissions import Permissions
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
@@ -162,7 +163,7 @@ class Agent:
             resources,
             self._report,
             self._images,
-            tuple(map(Path, settings.shares)),
+            Permissions(tuple(settings.allowed), tuple(map(Path, settings.shares)), settings.containers_only),
             self._list_gpus,
             self._outbox.add_slot_message,
             settings.network_range,

@@ -39,7 +39,11 @@ class AgentSettings:
     engine: str = ""
     """The container engine's socket: `unix:/PATH` or `none`. If empty, DOCKER_HOST or the default paths are used."""
     shares: tuple[str, ...] = ()
-    """Absolute paths of the host directories that containers may mount, including their subdirectories."""
+    """Absolute paths of the host directories, files and sockets that containers may mount."""
+    allowed: tuple[str, ...] = ()
+    """The permissions that containers may use, in their canonical spelling."""
+    containers_only: bool = False
+    """Whether to reject jobs without an image."""
     network_range: IPv4Network = DEFAULT_RANGE
     """The addresses from which each private network gets a /24."""
     log_space_mib: int = 2048

@@ -24,6 +24,7 @@ from rmctl.resources.records.images import DIGEST, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
 SAFE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}", re.ASCII)
+LOOPBACK = "127.0.0.1"
 RUN_TIME = "RM_RUN_TIME"
 """The environment variable that holds the scheduled time of a cron job's run."""
 MEMBER = "RM_MEMBER"
@@ -42,6 +43,7 @@ class Probe:
     period_seconds: float = 5
     grace_seconds: float = 60
     failures: int = 3
+    timeout_seconds: float = 5
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,11 @@ class Container:
     """The required image digest, used as long as the registry still has it."""
     entrypoint: tuple[str, ...] = ()
     options: ContainerOptions = field(default_factory=ContainerOptions)
+    loopback_ports: tuple[str, ...] = ()
+
+    def address_of(self, port: str, node_address: str) -> str:
+        """Return the address on which a host port, such as `8101/tcp`, is published."""
+        return LOOPBACK if port in self.loopback_ports else node_address
 
 
 @dataclass(frozen=True)
@@ -76,6 +83,7 @@ class JobFile:
     secret: bool = False
     blob: str = ""
     """The digest of an archive to unpack at `path`, instead of writing `text`."""
+    read_only: bool = False
     mask: bool = True
 
 
@@ -185,7 +193,8 @@ def from_document(document: Document) -> StartRequest:
     lists = {name: tuple(document.get(name, ())) for name in list_fields}
     stored = document.get("container", {})
     options = options_from_document(stored.get("options", {}))
-    container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ())), "options": options}))
+    container_lists = {name: tuple(stored.get(name, ())) for name in ("entrypoint", "loopback_ports")}
+    container = Container(**(stored | container_lists | {"options": options}))
     network = _stored_network(document.get("private_network"))
     return StartRequest(**(document | probes | lists | {"container": container, "private_network": network}))
 
@@ -233,6 +242,7 @@ def from_wire(start: wire.Start) -> StartRequest:
             start.container.image_digest,
             tuple(start.container.entrypoint),
             options_from_wire(start.container.options),
+            tuple(start.container.loopback_ports),
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,
@@ -250,7 +260,15 @@ def from_wire(start: wire.Start) -> StartRequest:
 
 def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:
     return tuple(
-        JobFile(file.path, file.text, fill=file.fill, secret=file.secret, mask=not file.unmasked, blob=file.blob)
+        JobFile(
+            file.path,
+            file.text,
+            fill=file.fill,
+            secret=file.secret,
+            mask=not file.unmasked,
+            blob=file.blob,
+            read_only=file.read_only,
+        )
         for file in files
     )
 
@@ -330,12 +348,12 @@ def _probe(message: wire.Probe) -> Probe:
         period_seconds=message.period_seconds or Probe.period_seconds,
         grace_seconds=message.grace_seconds or Probe.grace_seconds,
         failures=message.failures or Probe.failures,
+        timeout_seconds=message.timeout_seconds or Probe.timeout_seconds,
     )
-    if not (
-        _is_valid_duration(probe.period_seconds) and _is_valid_duration(probe.grace_seconds) and probe.failures > 0
-    ):
+    durations = (probe.period_seconds, probe.timeout_seconds, probe.grace_seconds)
+    if not (all(map(_is_valid_duration, durations)) and probe.failures > 0):
         raise InvalidSpec(
-            "probe: periodSeconds and graceSeconds must be greater than 0 and at most 86400, "
+            "probe: periodSeconds, timeoutSeconds and graceSeconds must be greater than 0 and at most 86400, "
             "and failures must be greater than 0"
         )
     match message.WhichOneof("check"):

@@ -9,6 +9,7 @@ from rmctl.agent.containers.addresses import DEFAULT_RANGE, SUBNET_PREFIX
 from rmctl.cli.errors import UsageError
 from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.names import MAX_SUBDOMAIN, capability_problem
+from rmctl.resources.records.permissions import check_permission
 
 MAX_VCPU = 100_000
 RANGE_PREFIXES = range(8, SUBNET_PREFIX + 1)
@@ -54,6 +55,13 @@ def check_capability(text: str) -> str:
     if problem is not None:
         raise UsageError(f'--capability "{text}": {problem}')
     return text
+
+
+def parse_permission(text: str) -> str:
+    try:
+        return check_permission(text)
+    except ValueError as error:
+        raise UsageError(f"--allow: {error}") from None
 
 
 def parse_label(text: str) -> tuple[str, str]:

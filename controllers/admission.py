@@ -258,11 +258,12 @@ def _addresses(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[FieldError
             problems.append(_unknown(field, "job", reference.job, known))
         elif target.spec.tasks is not None:
             problems.append(FieldError(field, f'job "{reference.job}" is an array, which has no address'))
-        elif reference.field != "address" and not target.spec.requirements.host_ports:
+        elif reference.field != "address" and not target.spec.requirements.reachable_ports():
             name = f"${{{PREFIX}{reference.job}.{reference.field}}}"
             remedy = f"add them to spec.jobs[{target.entry}].requirements"
+            scope = " other than on 127.0.0.1" if target.spec.requirements.loopback_ports else ""
             problems.append(
-                FieldError(field, f'{name} has no value: job "{reference.job}" has no requiredHostPorts', remedy)
+                FieldError(field, f'{name} has no value: job "{reference.job}" has no requiredHostPorts{scope}', remedy)
             )
     return list(dict.fromkeys(problems))
 

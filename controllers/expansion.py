@@ -18,7 +18,7 @@ from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
-from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
+from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEntry, host_port, member_name
 from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references
 from rmctl.resources.kinds.template import TemplateSpec
@@ -337,6 +337,8 @@ def _without_image(spec: JobSpec) -> Iterator[tuple[str, str]]:
             yield "container", "requires an image"
         if spec.working_dir.startswith("/"):
             yield "workingDir", "must stay inside the job directory; an absolute path requires an image"
+        for field, name in spec.container_only_variables():
+            yield field, f'"{name}": {EXPECTED_ENV_NAME}'
         if mapped:
             yield "requirements.requiredHostPorts", f'"{mapped[0]}" maps a container port, which requires an image'
     elif mapped and spec.container is not None and spec.container.network == "host":
@@ -550,7 +552,7 @@ def _files_of_run(spec: JobSpec) -> Document:
     if spec.reload_signal is None:
         return {path: file.content for path, file in spec.files.items()}
     return {
-        path: file.content if file.digest is None else "text"
+        path: file.content if file.digest is None else "readOnly" if file.read_only else "text"
         for path, file in spec.files.items()
         if file.digest is None or path.startswith("/")
     }

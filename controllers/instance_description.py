@@ -6,6 +6,8 @@ request and the agent's flags are all derived from it, so the node that boots ma
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 from rmctl.controllers.boot_script import boot_script
 from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.controllers.supply import NO_CATALOG, NO_SUPPLY
@@ -13,12 +15,14 @@ from rmctl.placement import (
     BATCH,
     CONTAINER,
     CONTAINER_OPTIONS,
+    PROCESS,
     Amounts,
     Atom,
     Shape,
     capability_labels,
     driver_label,
     node_devices,
+    permission_label,
 )
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
@@ -26,11 +30,10 @@ from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_fle
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
 from rmctl.resources.names import capability_problem
 from rmctl.resources.records.machine import planned_gpus
+from rmctl.resources.records.permissions import granted_permissions
 from rmctl.resources.tier_catalog import TierCatalog
 
 GPU = "gpu"
-PROCESS = "process"
-"""The driver that runs plain commands. Every agent supports it."""
 NO_SETTINGS = Machine()
 
 
@@ -62,8 +65,15 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     """Return the scheduler's view of an empty instance."""
     machine = machine or NO_SETTINGS
     capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
-    drivers = (PROCESS, BATCH, CONTAINER_OPTIONS, *([CONTAINER] if machine.containers else []))
+    enabled = {
+        PROCESS: not machine.containers_only,
+        BATCH: True,
+        CONTAINER_OPTIONS: True,
+        CONTAINER: machine.containers,
+    }
+    drivers = [driver for driver, is_enabled in enabled.items() if is_enabled]
     reported = dict.fromkeys((*capability_labels(shape.capabilities), *map(driver_label, drivers)), "1")
+    reported |= permission_labels(machine.allow, drivers)
     gpus = [
         Atom(gpu.id, GPU, tuple(gpu.attributes.items()), position=position)
         for position, gpu in enumerate(planned_devices(shape))
@@ -72,6 +82,12 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     return Shape(
         shape.instance_type, capacity, {**machine.labels, **reported}, board=devices, price=shape.price_per_hour
     )
+
+
+def permission_labels(allowed: Iterable[str], drivers: Collection[str]) -> dict[str, str]:
+    """Return the labels of a node whose agent has these `--allow` values and drivers."""
+    granted = granted_permissions(allowed, runs_processes=PROCESS in drivers) if CONTAINER in drivers else ()
+    return {permission_label(name): "1" for name in sorted(granted)}
 
 
 def planned_devices(shape: InstanceShape) -> tuple[Device, ...]:
@@ -93,6 +109,10 @@ def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
             flags += ["--capability", capability]
     for key, value in sorted(instance.machine.labels.items()):
         flags += ["--label", f"{key}={value}"]
+    for permission in instance.machine.allow:
+        flags += ["--allow", permission]
+    if instance.machine.containers_only:
+        flags.append("--containers-only")
     if node.spec.provider == "aws":
         flags += ["--metadata", "ec2"]
     return tuple(flags)

@@ -32,7 +32,7 @@ def member_document(entry: JobEntry, merged: Document, member: int) -> Document:
     document = {**merged, "requirements": requirements, **({"member": member} if member > 1 else {})}
     for field in PROBES:
         tcp = (merged.get(field) or {}).get("tcp")
-        probe_port = next((port for port in requested_ports if tcp is not None and port.startswith(f"{tcp}+")), None)
+        probe_port = next((port for port in map(host_port, requested_ports) if port.startswith(f"{tcp}+")), None)
         if probe_port is not None:
             document[field] = {**merged[field], "tcp": _number(port_of_member(probe_port, member))}
     if not ports:

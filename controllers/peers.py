@@ -12,7 +12,7 @@ from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_refer
 
 def is_listed_as_ready(job: Job) -> bool:
     """Return True if the job belongs in a ready list. `is_serving` already excludes stopping instances."""
-    return is_serving(job) and not job.deleting and bool(job.status.ports)
+    return is_serving(job) and not job.deleting and bool(job.spec.requirements.reachable_ports(job.status.ports))
 
 
 def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
@@ -54,7 +54,7 @@ def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, list[str]]
     """Return the first host port, if any, of each job in this replica that the reference matches."""
     reference = reference_of(key)
     return {
-        job.job_name: [port.partition("/")[0] for port in job.requirements.host_ports[:1]]
+        job.job_name: [port.partition("/")[0] for port in job.requirements.reachable_ports()[:1]]
         for job in jobs
         if job.role == role
         and reference.bundle in ("", job.bundle)

@@ -14,10 +14,12 @@ from rmctl.placement.request import (
     BATCH,
     CONTAINER,
     CONTAINER_OPTIONS,
+    PROCESS,
     Forbid,
     Request,
     capability_labels,
     driver_label,
+    permission_label,
     spoken,
 )
 from rmctl.placement.result import Answer, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
@@ -29,6 +31,7 @@ __all__ = [
     "CONTAINER_OPTIONS",
     "LEXICOGRAPHIC",
     "NOTHING",
+    "PROCESS",
     "WEIGHTED",
     "WHOLE",
     "Amounts",
@@ -61,6 +64,7 @@ __all__ = [
     "driver_label",
     "in_order",
     "node_devices",
+    "permission_label",
     "place",
     "plan",
     "ranking_from",

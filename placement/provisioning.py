@@ -12,7 +12,7 @@ from rmctl.placement.context import PlanContext
 from rmctl.placement.criteria import find_violated_flags
 from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
-from rmctl.placement.request import ANY_VALUE, CONTAINER, Request, driver_label, label_text
+from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.wording import port_in_use, shortage
 
@@ -103,9 +103,17 @@ def shape_rejection(request: Request, shape: Shape, tier: str, services: tuple[S
     for key, value in request.labels.items():
         actual = shape.labels.get(key)
         if actual is None or value not in (ANY_VALUE, actual):
-            hint = " (set machine.containers)" if key == driver_label(CONTAINER) else ""
-            return f"{shape.instance_type} lacks {label_text(key, value)}{hint}"
+            return f"{shape.instance_type} lacks {_missing_label_text(key, value)}"
     return shape.closed or None
+
+
+def _missing_label_text(key: str, value: str) -> str:
+    """Describe a label that a new instance would lack, and name the tier's setting that controls it."""
+    if key.startswith(PERMISSION_PREFIX):
+        return f"permission {key.removeprefix(PERMISSION_PREFIX)} (add it to machine.allow)"
+    if key == driver_label(PROCESS):
+        return "support for jobs without an image (unset machine.containersOnly)"
+    return label_text(key, value) + (" (set machine.containers)" if key == driver_label(CONTAINER) else "")
 
 
 def _allowed_zones(request: Request, context: PlanContext, zones: tuple[str, ...]) -> tuple[str, ...] | None:

@@ -14,6 +14,7 @@ from rmctl.placement.errors import InvalidRequest
 ANY_VALUE = "*"
 CAPABILITY_PREFIX = "rmctl/cap."
 DRIVER_PREFIX = "rmctl/driver."
+PERMISSION_PREFIX = "rmctl/allow."
 SYSTEM_PREFIX = "rmctl/"
 PORT = re.compile(r"[1-9]\d{0,4}/(tcp|udp|sctp)")
 SameZone = Literal["hard", "soft", "off"]
@@ -152,6 +153,8 @@ def capability_labels(capabilities: tuple[str, ...]) -> dict[str, str]:
     return {CAPABILITY_PREFIX + name: ANY_VALUE for name in capabilities}
 
 
+PROCESS = "process"
+"""The driver that runs plain commands. Every agent has it, unless it was started with `--containers-only`."""
 CONTAINER = "container"
 """The driver that runs container images."""
 BATCH = "batch"
@@ -165,10 +168,20 @@ def driver_label(driver: str) -> str:
     return DRIVER_PREFIX + driver
 
 
+def permission_label(permission: str) -> str:
+    """Return the label that marks nodes whose agent grants this permission to containers."""
+    return PERMISSION_PREFIX + permission
+
+
 def label_text(key: str, value: str) -> str:
     """Describe a required label for users: `capability nvenc`, `a container engine`, `label disk=ssd`."""
     if key == driver_label(CONTAINER):
         return "a container engine"
+    if key == driver_label(PROCESS):
+        return "support for jobs without an image (its agent has --containers-only)"
+    if key.startswith(PERMISSION_PREFIX):
+        name = key.removeprefix(PERMISSION_PREFIX)
+        return f"permission {name} (start its agent with --allow {name})"
     if key == driver_label(BATCH):
         return "support for batch jobs (upgrade its agent)"
     if key == driver_label(CONTAINER_OPTIONS):

@@ -50,8 +50,9 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
         nics=_nics(),
         utilization_cap=1.0,
         machine_id=machine_id(),
+        allowed=settings.allowed,
         drivers=[
-            wire.Driver(id="process", version=VERSION, kinds=["command"]),
+            *([] if settings.containers_only else [wire.Driver(id="process", version=VERSION, kinds=["command"])]),
             wire.Driver(id="batch", version=VERSION),
             wire.Driver(id="container-options", version=VERSION),
         ],

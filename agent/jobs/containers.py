@@ -95,7 +95,8 @@ def settings_of(
     ]
     bindings: dict[str, list[Document]] = {}
     for port in request.ports:
-        bindings.setdefault(_container_port(request, port), []).append(_binding(port, address))
+        binding = _binding(port, container.address_of(port, address))
+        bindings.setdefault(_container_port(request, port), []).append(binding)
     memory_bytes = request.memory_mib * MIB
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],

@@ -27,6 +27,7 @@ RESERVED = ("RM_", "NORSK_")
 SET_BY_SERVER = (RUN_TIME, MEMBER, "RM_RANK", "RM_GANG_SIZE", "RM_LEADER_ADDRESS", "RM_LEADER_PORT")
 """The reserved variables that a start request may contain."""
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
+CONTAINER_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
 
 
 def resolve_references(request: StartRequest, address: str) -> StartRequest:
@@ -144,7 +145,7 @@ def build(
     }
     for field, variables in (("env", request.env), ("env", request.task_env), ("secretEnv", secrets)):
         for name, text in variables.items():
-            _check_variable(field, name, text)
+            _check_variable(field, name, text, CONTAINER_NAME if request.image else NAME)
     provided = {
         "RM_JOB": request.key.display_name,
         "RM_INSTANCE": request.instance,
@@ -188,9 +189,9 @@ def _visible_gpus(devices: Sequence[str], node_gpus: Collection[str]) -> dict[st
     return dict(GPU_VARIABLES) if node_gpus and not has_gpu else {}
 
 
-def _check_variable(field: str, name: str, text: str) -> None:
-    if not NAME.fullmatch(name):
-        raise InvalidSpec(f"{field}: {name!r} must match {NAME.pattern}")
+def _check_variable(field: str, name: str, text: str, names: re.Pattern[str]) -> None:
+    if not names.fullmatch(name):
+        raise InvalidSpec(f"{field}: {name!r} must match {names.pattern}")
     if name.startswith(RESERVED) and name not in SET_BY_SERVER:
         raise InvalidSpec(f"{field}.{name}: names that start with RM_ or NORSK_ are reserved")
     if "\0" in text:

@@ -51,6 +51,7 @@ from rmctl.resources.records.resource_usage import Consumption
 
 KILL_DELAY_SECONDS = 15.0
 """If a job is still running this long after its grace period, the agent kills it and its shim."""
+ENGINE_CHECK_SECONDS = 5.0
 POLL_SECONDS = 0.2
 REMOVE_RETRY_SECONDS = 1.0
 SLOW_START_SECONDS = 10.0
@@ -315,7 +316,7 @@ class JobInstance:
 
     async def _engine_responds(self) -> bool:
         """Return True if the engine responds, or if the instance is not a container."""
-        with anyio.move_on_after(probes.PROBE_TIMEOUT_SECONDS), suppress(EngineError):
+        with anyio.move_on_after(ENGINE_CHECK_SECONDS), suppress(EngineError):
             if self._engine is not None:
                 await self._engine.call(Engine.version)
             return True

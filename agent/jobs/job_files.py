@@ -55,7 +55,7 @@ class FileLocations:
 def write(
     files: Sequence[JobFile], directories: FileLocations, open_memory: Callable[[], Path], user: str | None = None
 ) -> Mapping[str, str]:
-    """Write an instance's files before it starts, and return its container mounts, keyed by container path.
+    """Write an instance's files before it starts, and return its mounts, keyed by container path and mode.
 
     `open_memory` returns the directory for secrets. `user` is the container's user, or None for a plain process.
 
@@ -67,11 +67,11 @@ def write(
             if file.secret:
                 secret_path = _write_secret(file, open_memory(), user)
                 if user is not None:
-                    mounts[_container_path(file.path)] = str(secret_path)
+                    mounts[_mount_target(file)] = str(secret_path)
                 if not file.path.startswith("/"):
                     _put(directories, file.path, "" if user is not None else secret_path)
             elif file.path.startswith("/"):
-                mounts[file.path] = str(_write_in_place(file, directories.mounts))
+                mounts[_mount_target(file)] = str(_write_in_place(file, directories.mounts))
             else:
                 _put(directories, file.path, file.text)
     return mounts
@@ -100,8 +100,9 @@ def secrets_to_mask(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Map
     return {**secrets, **{file.path: file.text for file in files if file.secret and file.mask}}
 
 
-def _container_path(path: str) -> str:
-    return path if path.startswith("/") else f"{JOB_DIRECTORY}/{path}"
+def _mount_target(file: JobFile) -> str:
+    path = file.path if file.path.startswith("/") else f"{JOB_DIRECTORY}/{file.path}"
+    return f"{path}:ro" if file.read_only else path
 
 
 @contextmanager

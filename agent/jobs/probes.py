@@ -25,10 +25,9 @@ from rmctl.agent.http_client import fetch
 from rmctl.agent.jobs.environment import resolve_probe, url_host
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
-from rmctl.agent.start_request import Probe
+from rmctl.agent.start_request import LOOPBACK, Probe
 from rmctl.agent.tasks import wait_in_thread
 
-PROBE_TIMEOUT_SECONDS = 5.0
 PROBE_ID = "RM_PROBE"
 """The environment variable that identifies the processes of an exec probe."""
 KILL_WAIT_SECONDS = 0.05
@@ -70,7 +69,7 @@ class ProbeTarget:
     values for probes that are stored unresolved because the job references a secret.
 
     `private_address` is a container's address on its private network. The probes use it for all ports other than its
-    declared `host_ports`.
+    declared `host_ports`. Those in `loopback_ports` are published on 127.0.0.1 instead of `address`.
     """
 
     directory: Path
@@ -83,6 +82,7 @@ class ProbeTarget:
     references: Mapping[str, str] = field(default_factory=dict, repr=False)
     private_address: IPv4Address | None = None
     host_ports: tuple[str, ...] = ()
+    loopback_ports: tuple[str, ...] = ()
 
     @property
     def missing_warning(self) -> str:
@@ -97,19 +97,21 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
         except InvalidSpec:
             return Inconclusive("the agent could not recover the secrets that the probe references: restart the job")
     if probe.exec:
-        result = await _exec(probe.exec, target)
+        result = await _exec(probe.exec, target, probe.timeout_seconds)
         return (
             Inconclusive(f"{result}; {target.missing_warning}")
             if isinstance(result, str) and target.missing
             else result
         )
     if probe.tcp:
-        return await _tcp(probe.tcp, target)
-    return await wait_in_thread(_http, probe.http, shown_url, target)
+        return await _tcp(probe.tcp, target, probe.timeout_seconds)
+    return await wait_in_thread(_http, probe.http, shown_url, target, probe.timeout_seconds)
 
 
 def _host_for(port: int, host: str, target: ProbeTarget) -> str:
-    """Return `host`, or the container's address for a port that is not published. Raises NoRoute and OSError."""
+    """Return the address at which the job's port is reachable, which defaults to `host`. Raises NoRoute and OSError."""
+    if f"{port}/tcp" in target.loopback_ports:
+        return LOOPBACK
     if target.private_address is None or f"{port}/tcp" in target.host_ports:
         return host
     if not is_routed(target.private_address):  # the default route would send the probe to another machine
@@ -117,10 +119,10 @@ def _host_for(port: int, host: str, target: ProbeTarget) -> str:
     return str(target.private_address)
 
 
-async def _tcp(port: int, target: ProbeTarget) -> ProbeResult:
+async def _tcp(port: int, target: ProbeTarget, timeout_seconds: float) -> ProbeResult:
     try:
         address = _host_for(port, target.address, target)
-        with anyio.fail_after(PROBE_TIMEOUT_SECONDS):
+        with anyio.fail_after(timeout_seconds):
             await (await anyio.connect_tcp(address, port)).aclose()
     except NoRoute:
         return NO_ROUTE
@@ -131,17 +133,18 @@ async def _tcp(port: int, target: ProbeTarget) -> ProbeResult:
     return None
 
 
-def _http(url: str, shown_url: str, target: ProbeTarget) -> ProbeResult:
+def _http(url: str, shown_url: str, target: ProbeTarget, timeout_seconds: float) -> ProbeResult:
     """Request `url`. Messages quote `shown_url`, which contains no secrets."""
     if url.startswith("/"):
-        origin = f"http://{url_host(target.address)}:{target.port}"
+        host = LOOPBACK if f"{target.port}/tcp" in target.loopback_ports else target.address
+        origin = f"http://{url_host(host)}:{target.port}"
         url, shown_url = origin + url, origin + shown_url
     try:
         parts = urlsplit(url)
         port = parts.port or 80
         address = (_host_for(port, parts.hostname or target.address, target), port)
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-        status, _ = fetch(address, "GET", path, {}, timeout_seconds=PROBE_TIMEOUT_SECONDS, max_bytes=0)
+        status, _ = fetch(address, "GET", path, {}, timeout_seconds=timeout_seconds, max_bytes=0)
     except NoRoute:
         return NO_ROUTE
     except TimeoutError:
@@ -151,14 +154,14 @@ def _http(url: str, shown_url: str, target: ProbeTarget) -> ProbeResult:
     return None if 200 <= status < 400 else f"{shown_url} returned HTTP {status}"
 
 
-async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
+async def _exec(argv: tuple[str, ...], target: ProbeTarget, timeout_seconds: float) -> ProbeResult:
     try:
         command = await to_thread.run_sync(ProbeCommand, argv, target)
     except (OSError, ValueError) as error:
         return _exhausted(error) or f"cannot run {argv[0]}: {error}"
     code = None
     try:
-        with anyio.move_on_after(PROBE_TIMEOUT_SECONDS):
+        with anyio.move_on_after(timeout_seconds):
             code = await wait_in_thread(command.process.wait)
     finally:
         with anyio.CancelScope(shield=True):

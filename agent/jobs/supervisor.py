@@ -35,9 +35,11 @@ from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.networks import PrivateNetworks
 from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes, stop_orphans
+from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
+from rmctl.agent.jobs.secret_memory import default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
 from rmctl.agent.jobs.usage import UsageSampler
@@ -87,7 +89,7 @@ class Supervisor:
         resources: NodeResources,
         report: Report,
         images: ImageManager,
-        shares: Sequence[Path] = (),
+        permissions: Permissions = NO_PERMISSIONS,
         list_gpus: Callable[[], Collection[str]] = tuple,
         send: Send = lambda _message: None,
         network_range: IPv4Network = DEFAULT_RANGE,
@@ -111,8 +113,7 @@ class Supervisor:
         self.blobs = self._files.blobs
         self.job_data = JobData(data, images)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
-        self._shares = shares
-        """The host directories that containers may mount."""
+        self._permissions = permissions
         self._agent_env = dict(os.environ)
         self.shims = ForkClient()
         self._table = InstanceTable()
@@ -238,7 +239,7 @@ class Supervisor:
         if not prepare and self._is_address_taken(request):
             return Deferred("the previous instance is still using the job's address", PREDECESSOR_RETRY_SECONDS)
         try:
-            request = admission.resolve_shares(environment.resolve_references(request, self._address), self._shares)
+            request = self._authorize(environment.resolve_references(request, self._address))
             resolved = environment.resolve_files(files, request, self._address)
             if request.slot:
                 request = replace(request, files_version=version_of(request, resolved, self._key))
@@ -451,6 +452,13 @@ class Supervisor:
 
         await to_thread.run_sync(record)
 
+    def _authorize(self, request: StartRequest) -> StartRequest:
+        """Check the job's permissions, and resolve its host paths. Raises JobRejected."""
+        if not (self._permissions.containers_only and request.container.volumes):
+            return authorize(request, self._permissions, (), ())
+        private = [path for path in (self._data, *default_roots(), self._images.find_socket()) if path is not None]
+        return authorize(request, self._permissions, self._list_running(), private)
+
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
         env = self._environment(request, secrets, self._list_gpus())
@@ -518,7 +526,7 @@ class Supervisor:
         job_directory = self._job_directory(request)
         cwd = directories.open_directory(job_directory.parent, job_directory.name, relative_cwd)
         try:
-            if (problem := admission.find_taken_port(request.ports, self._address)) is not None:
+            if (problem := admission.find_taken_port(request, self._address)) is not None:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
             instance.directory.create(request.to_document())
             masking.save_digests(instance.directory.path, prepared.secrets_to_mask(request), self._key)
@@ -606,7 +614,12 @@ class Supervisor:
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
             target = ProbeTarget(job_directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
-            target = replace(target, private_address=self.networks.find_address(request), host_ports=request.ports)
+            target = replace(
+                target,
+                private_address=self.networks.find_address(request),
+                host_ports=request.ports,
+                loopback_ports=request.container.loopback_ports,
+            )
         else:
             target = ProbeTarget(job_directory, context.env, self._address, tcp, missing=context.missing)
         target = replace(target, references=environment.deferred_values(request, context.env, self._address))

@@ -12,7 +12,8 @@ from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated,
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.controllers.fleet import restart_audit
-from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
+from rmctl.controllers.instance_description import permission_labels
+from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Disconnect, Pool
@@ -30,7 +31,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance.epochs import Epoch
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
-REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
+REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX, PERMISSION_PREFIX)
 """Each Hello replaces the labels with these prefixes."""
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
 """How long to delay reconciling a node that reconnects unchanged, so a restarted server can accept all agents first."""
@@ -173,12 +174,13 @@ def find_stale_directories(tx: Tx, directories: Iterable[JobDirectory]) -> tuple
 
 
 def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inventory: Inventory) -> None:
-    """Label the node with its capabilities and drivers, replacing the labels from any earlier Hello."""
+    """Label the node with its capabilities, drivers and permissions, replacing those from any earlier Hello."""
     others = {key: value for key, value in node.labels.items() if not key.startswith(REPORTED_PREFIXES)}
     reported = {f"{CAPABILITY_PREFIX}{name}": "1" for name in inventory.capabilities}
     for driver in inventory.drivers:
         reported[f"{DRIVER_PREFIX}{driver.id}"] = driver.version
         reported |= {f"{DRIVER_KIND_PREFIX}{driver.id}.{kind}": "1" for kind in driver.kinds}
+    reported |= permission_labels(inventory.allowed, [driver.id for driver in inventory.drivers])
     resources.replace(tx, node, labels=others | reported)
 
 

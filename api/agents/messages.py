@@ -392,7 +392,13 @@ def _gang_variables(command: StartJob) -> dict[str, str]:
 
 def _file(file: File) -> wire.File:
     return wire.File(
-        path=file.path, text=file.text, fill=file.fill, secret=file.secret, unmasked=not file.mask, blob=file.blob
+        path=file.path,
+        text=file.text,
+        fill=file.fill,
+        secret=file.secret,
+        unmasked=not file.mask,
+        blob=file.blob,
+        read_only=file.read_only,
     )
 
 
@@ -406,6 +412,7 @@ def _container(command: StartJob) -> wire.Container:
         entrypoint=container.entrypoint or (),
         volumes=container.volumes,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
+        loopback_ports=spec.requirements.loopback_ports,
         login=command.login,
         always_pull=container.pull == "always" and not (command.image_digest or command.pulled),
         image_digest=command.image_digest,
@@ -435,6 +442,8 @@ def _probe(probe: Probe) -> wire.Probe:
     message = wire.Probe(
         period_seconds=probe.period_seconds, grace_seconds=probe.grace_seconds, failures=probe.failures
     )
+    if probe.has_timeout:
+        message.timeout_seconds = probe.timeout_seconds
     if probe.exec is not None:
         message.exec.argv.extend(probe.exec)
     elif probe.tcp is not None:

@@ -350,6 +350,7 @@ class Inventory(_message.Message):
     MACHINE_ID_FIELD_NUMBER: _builtins.int
     DRIVERS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    ALLOWED_FIELD_NUMBER: _builtins.int
     capacity_milli: _builtins.int
     cores: _builtins.int
     memory_mib: _builtins.int
@@ -376,6 +377,10 @@ class Inventory(_message.Message):
     def drivers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Driver]:
         """The drivers that this agent can run instances with."""
 
+    @_builtins.property
+    def allowed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The permissions that containers may use: Linux capabilities, ALL, and host for the node's network."""
+
     def __init__(
         self,
         *,
@@ -393,10 +398,11 @@ class Inventory(_message.Message):
         machine_id: _builtins.str = ...,
         drivers: _abc.Iterable[Global___Driver] | None = ...,
         problem: _builtins.str = ...,
+        allowed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capabilities", b"capabilities", "capacity_milli", b"capacity_milli", "cores", b"cores", "devices", b"devices", "drivers", b"drivers", "images", b"images", "labels", b"labels", "machine_id", b"machine_id", "memory_mib", b"memory_mib", "nics", b"nics", "problem", b"problem", "utilization_cap", b"utilization_cap", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allowed", b"allowed", "capabilities", b"capabilities", "capacity_milli", b"capacity_milli", "cores", b"cores", "devices", b"devices", "drivers", b"drivers", "images", b"images", "labels", b"labels", "machine_id", b"machine_id", "memory_mib", b"memory_mib", "nics", b"nics", "problem", b"problem", "utilization_cap", b"utilization_cap", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1197,12 +1203,15 @@ class Probe(_message.Message):
     PERIOD_SECONDS_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     tcp: _builtins.int
     http: _builtins.str
     """An http:// address, or a path on the first declared TCP port."""
     period_seconds: _builtins.float
     grace_seconds: _builtins.float
     failures: _builtins.int
+    timeout_seconds: _builtins.float
+    """Requires the driver `container-options`. 0 selects the agent's default."""
     @_builtins.property
     def exec(self) -> Global___Argv: ...
     def __init__(
@@ -1214,10 +1223,11 @@ class Probe(_message.Message):
         period_seconds: _builtins.float = ...,
         grace_seconds: _builtins.float = ...,
         failures: _builtins.int = ...,
+        timeout_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "http", b"http", "tcp", b"tcp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "failures", b"failures", "grace_seconds", b"grace_seconds", "http", b"http", "period_seconds", b"period_seconds", "tcp", b"tcp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "exec", b"exec", "failures", b"failures", "grace_seconds", b"grace_seconds", "http", b"http", "period_seconds", b"period_seconds", "tcp", b"tcp", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_check: _TypeAlias = _typing.Literal["exec", "tcp", "http"]  # noqa: Y015
     _WhichOneofArgType_check: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
@@ -1520,6 +1530,7 @@ class File(_message.Message):
     FILL_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     BLOB_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
     UNMASKED_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Relative to the job directory. For a container, it may also be an absolute path inside the container."""
@@ -1532,6 +1543,8 @@ class File(_message.Message):
     """The digest of a blob to unpack at `path`, which may then be `.`. Requires the capability `batch`. WriteFiles leaves
     blobs unchanged.
     """
+    read_only: _builtins.bool
+    """Mount a file with an absolute path read-only. Requires the driver `container-options`."""
     unmasked: _builtins.bool
     """Do not mask this secret in the job's output."""
     def __init__(
@@ -1542,11 +1555,12 @@ class File(_message.Message):
         fill: _builtins.bool = ...,
         secret: _builtins.bool = ...,
         blob: _builtins.str = ...,
+        read_only: _builtins.bool = ...,
         unmasked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "fill", b"fill", "path", b"path", "secret", b"secret", "text", b"text", "unmasked", b"unmasked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "fill", b"fill", "path", b"path", "read_only", b"read_only", "secret", b"secret", "text", b"text", "unmasked", b"unmasked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1637,6 +1651,7 @@ class Container(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     ENTRYPOINT_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    LOOPBACK_PORTS_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host. Empty selects the engine's default."""
     user: _builtins.str
@@ -1663,6 +1678,10 @@ class Container(_message.Message):
 
     @_builtins.property
     def options(self) -> Global___ContainerOptions: ...
+    @_builtins.property
+    def loopback_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The entries of `ports` to publish on 127.0.0.1 instead of the node's address. Requires `container-options`."""
+
     def __init__(
         self,
         *,
@@ -1675,10 +1694,11 @@ class Container(_message.Message):
         image_digest: _builtins.str = ...,
         entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         options: Global___ContainerOptions | None = ...,
+        loopback_ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "loopback_ports", b"loopback_ports", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,7 @@ from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, Device
 from rmctl.resources.records.agent_report import Driver, Instance, InstanceState, Inventory, Nic
 from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.images import DIGEST
+from rmctl.resources.records.permissions import PERMISSIONS
 from rmctl.resources.records.resource_usage import Consumption
 
 MAX_DEVICES = 256
@@ -164,6 +165,7 @@ def inventory_from_wire(message: wire.Inventory, agent_version: str) -> Inventor
         drivers=tuple(
             Driver(driver.id, driver.version[:MAX_VERSION_LENGTH], tuple(driver.kinds)) for driver in message.drivers
         ),
+        allowed=tuple(sorted(PERMISSIONS.intersection(message.allowed))),
         problem=message.problem[:MAX_PROBLEM_LENGTH],
     )
 

@@ -9,7 +9,14 @@ from typing import Annotated
 import typer
 
 from rmctl.agent.containers.addresses import DEFAULT_RANGE
-from rmctl.cli.agent_options import check_address, check_capability, check_capacity, parse_label, parse_network_range
+from rmctl.cli.agent_options import (
+    check_address,
+    check_capability,
+    check_capacity,
+    parse_label,
+    parse_network_range,
+    parse_permission,
+)
 from rmctl.cli.client.address import data_directory
 from rmctl.cli.client.contexts import read_token
 from rmctl.cli.client.kinds import NODE
@@ -65,8 +72,22 @@ def agent(
         ),
     ] = "",
     share: Annotated[
-        list[str] | None, typer.Option(metavar="DIR", help="host directory that containers may mount; repeatable")
+        list[str] | None,
+        typer.Option(metavar="PATH", help="host directory, file or socket that containers may mount; repeatable"),
     ] = None,
+    allow: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="Linux capability that containers may add, ALL, or host for the node's network; repeatable",
+        ),
+    ] = None,
+    containers_only: Annotated[
+        bool,
+        typer.Option(
+            "--containers-only", help="reject process jobs, and the host network unless --allow host is given"
+        ),
+    ] = False,
     network_range: Annotated[
         str, typer.Option(metavar="CIDR", help="addresses for private networks, each of which takes a /24")
     ] = str(DEFAULT_RANGE),
@@ -87,6 +108,9 @@ def agent(
         check_address(address)
     labels = dict(map(parse_label, label or ()))
     capabilities = tuple(map(check_capability, capability or ()))
+    allowed = tuple(map(parse_permission, allow or ()))
+    if containers_only and engine == "none":
+        raise UsageError("--containers-only and --engine none cannot be combined: the node could run no job")
     subnets = parse_network_range(network_range)
     data_dir = data or data_directory() / "agents" / name
     if stop_jobs:
@@ -116,6 +140,8 @@ def agent(
         metadata=metadata,
         engine=engine,
         shares=tuple(share or ()),
+        allowed=allowed,
+        containers_only=containers_only,
         network_range=subnets,
         log_space_mib=log_space,
     )

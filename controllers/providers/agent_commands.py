@@ -70,6 +70,7 @@ class File:
     fill: bool = False
     secret: bool = False
     mask: bool = True
+    read_only: bool = False
     blob: str = ""
     """The digest of an archive that the node downloads and unpacks instead of writing `text`."""
 

@@ -40,7 +40,9 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
         if file.each is not None:
             value = "".join(with_values(value, job) for job in _listed(request, file.each, ready=file.ready))
         text = with_values(value, values) if file.fill else value
-        files.append(File(path, text, fill=file.fill, secret=file.secret is not None, mask=file.mask))
+        files.append(
+            File(path, text, fill=file.fill, secret=file.secret is not None, mask=file.mask, read_only=file.read_only)
+        )
     return tuple(files)
 
 

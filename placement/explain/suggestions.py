@@ -21,9 +21,14 @@ from rmctl.placement.provisioning import shape_rejection
 from rmctl.placement.request import (
     ANY_VALUE,
     CAPABILITY_PREFIX,
+    CONTAINER,
     DRIVER_PREFIX,
+    PERMISSION_PREFIX,
     SYSTEM_PREFIX,
     Request,
+    driver_label,
+    label_text,
+    permission_label,
     project_of,
     spoken,
     visible_owner_name,
@@ -39,7 +44,8 @@ MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-BUILTIN_DRIVERS = tuple(DRIVER_PREFIX + name for name in ("process", "batch", "container-options"))
+DEFAULT_LABELS = (*map(driver_label, ("process", "batch", "container-options")), permission_label("host"))
+"""The labels that a node has without any agent option."""
 """Every newly installed agent has these drivers, so suggestions do not mention them."""
 
 
@@ -303,7 +309,7 @@ def describe_node(node: NodeView) -> str:
     parts = [amount("vcpu", node.capacity.capacity_milli)]
     if node.capacity.memory_mib:
         parts.append(amount("memory", node.capacity.memory_mib))
-    parts += [_label_text(key, value) for key, (value, _) in node.labels.items() if key not in BUILTIN_DRIVERS]
+    parts += [_label_text(key, value) for key, (value, _) in node.labels.items() if key not in DEFAULT_LABELS]
     listed = f"{', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else parts[0]
     return f"a node with {listed}" + (f" in {node.zone}" if node.zone else "")
 
@@ -311,6 +317,10 @@ def describe_node(node: NodeView) -> str:
 def _label_text(key: str, value: str) -> str:
     if key.startswith(CAPABILITY_PREFIX):
         return key.removeprefix(CAPABILITY_PREFIX)
+    if key.startswith(PERMISSION_PREFIX):
+        return f"--allow {key.removeprefix(PERMISSION_PREFIX)}"
+    if key == driver_label(CONTAINER):
+        return label_text(key, value)
     return f"{key}={value}" if value else key
 
 
@@ -318,7 +328,7 @@ def join_command(node: NodeView) -> str | None:
     """Return the command that joins the node, or None if the node needs a label that no option can set."""
     args = ["rmctl node join", node.name, "--capacity", format_milli(node.capacity.capacity_milli)]
     for key, (value, _) in node.labels.items():
-        if key in BUILTIN_DRIVERS:
+        if key in DEFAULT_LABELS:
             continue
         if key.startswith(CAPABILITY_PREFIX) and not value:
             args += ["--capability", key.removeprefix(CAPABILITY_PREFIX)]
@@ -403,6 +413,7 @@ def relax_constraint(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
                 continue
             labels = {name: want for name, want in request.labels.items() if name != key}
             requirement = key.removeprefix(CAPABILITY_PREFIX) if value == ANY_VALUE else f"{key}={value}"
+            requirement = requirement.replace(PERMISSION_PREFIX, "permission ")
             yield diagnosis.trial(
                 f"the job did not need {requirement}", diagnosis.edit_command(), request=replace(request, labels=labels)
             )

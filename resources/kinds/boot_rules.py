@@ -74,4 +74,5 @@ def _tier_bytes(tier: Tier, machine: Machine) -> int:
         sum(len(f" --capability {name}") for name in shape.capabilities) for shape in tier.candidate_instance_types
     )
     scripts = sum(len(shlex.quote(text).encode(errors="replace")) for text in texts)
-    return scripts + labels + max(capabilities, default=0)
+    permissions = sum(len(f" --allow {name}") for name in machine.allow)
+    return scripts + labels + permissions + max(capabilities, default=0)

@@ -195,6 +195,9 @@ class JobSpec(Work, Spec):
         return any(
             (
                 self.container is not None and self.container.has_options,
+                self.image and (self.requirements.loopback_ports or any(self.container_only_variables())),
+                any(file.read_only for file in self.files.values()),
+                any(probe.has_timeout for probe in (self.readiness, self.liveness) if probe is not None),
                 self.container is not None and self.container.has_read_only_volume,
                 self.shares_replica,
                 any(not variable.mask for variable in self.secret_env.values()),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, GetJsonSchemaHandler, model_validator
@@ -33,15 +33,21 @@ from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
+from rmctl.resources.records.permissions import required_permissions
 from rmctl.resources.substitution import referenced_variables
 
-PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
+PORT = re.compile(r"(?:127\.0\.0\.1:)?([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
+LOOPBACK = "127.0.0.1:"
+"""The prefix of a port that is published only on the node's loopback address."""
+DEFAULT_PROBE_TIMEOUT_SECONDS = 5
 MAX_JOBS_PER_BUNDLE = 64
 """Maximum number of jobs per bundle replica."""
 MAX_VOLUMES = 256
 VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
+CONTAINER_ENV_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
 RESERVED_ENV = ("RM_", "NORSK_")
+EXPECTED_ENV_NAME = 'expected letters, digits and _, not starting with a digit; a container also accepts "." and "-"'
 MAX_COMMAND_BYTES = 128 * 1024
 MAX_MEMORY_MIB = 1024**3
 MAX_LATE_SECONDS = 31 * 86_400
@@ -74,21 +80,27 @@ def _port(value: str) -> str:
         problem = f'"{value}" must be PORT/tcp, PORT/udp or PORT/sctp, with PORT from 1 to 65535'
         raise ValueError(f"{problem}{_port_hint(value)}")
     inner = f":{int(match[3])}" if match[3] and (match[2] or int(match[3]) != int(match[1])) else ""
-    return f"{int(match[1])}{match[2]}{inner}/{match[4]}"
+    return f"{_address_prefix(value)}{int(match[1])}{match[2]}{inner}/{match[4]}"
+
+
+def _address_prefix(port: str) -> str:
+    return LOOPBACK if port.startswith(LOOPBACK) else ""
 
 
 def _port_hint(value: str) -> str:
     """Return a hint for a port that is written in Docker syntax."""
     if PORT.fullmatch(f"{value}/tcp"):
         return f"; use {value}/tcp"
+    if not value.startswith(LOOPBACK) and ("." in value or value.count(":") > 1):
+        return "; the only address allowed is 127.0.0.1, as in 127.0.0.1:8180:80/tcp"
     if ":" in value:
         return "; for example, 8180:80/tcp forwards node port 8180 to container port 80"
     return ""
 
 
 def host_port(port: str) -> str:
-    """Strip the container port: `8101:80/tcp` gives `8101/tcp`, and `8101+:80/tcp` gives `8101+/tcp`."""
-    numbers, _, protocol = port.partition("/")
+    """Strip the address and container port: `127.0.0.1:8101:80/tcp` gives `8101/tcp`. A `+` is preserved."""
+    numbers, _, protocol = port.removeprefix(LOOPBACK).partition("/")
     return f"{numbers.partition(':')[0]}/{protocol}"
 
 
@@ -103,7 +115,7 @@ def port_of_member(port: str, member: int) -> str:
     number = int(match[1]) + member - 1
     if number > 65535:
         raise ValueError(f'"{port}" would assign port {number} to member {member}, but the maximum is 65535')
-    return _port(f"{number}{f':{match[3]}' if match[3] else ''}/{match[4]}")
+    return _port(f"{_address_prefix(port)}{number}{f':{match[3]}' if match[3] else ''}/{match[4]}")
 
 
 def member_name(entry: str, member: int) -> str:
@@ -142,8 +154,8 @@ def _command(value: tuple[str, ...]) -> tuple[str, ...]:
 
 def _environment(value: dict[str, Any]) -> dict[str, Any]:
     for name in value:
-        if not ENV_NAME.fullmatch(name):
-            raise ValueError(f'"{name}": expected letters, digits and _, not starting with a digit')
+        if not CONTAINER_ENV_NAME.fullmatch(name):
+            raise ValueError(f'"{name}": {EXPECTED_ENV_NAME}')
         if name.startswith(RESERVED_ENV):
             raise ValueError(f'"{name}": names that start with RM_ or NORSK_ are reserved')
     if sum(len(name) + len(str(text).encode()) + 2 for name, text in value.items()) > MAX_COMMAND_BYTES:
@@ -250,6 +262,8 @@ class Probe(Frozen):
     `localhost`, a loopback address or `${node.address}`. A 2xx or 3xx response is a success."""
     period_seconds: Annotated[Number, Field(gt=0, le=3600)] = 5
     """The interval between checks."""
+    timeout_seconds: Annotated[Number, Field(gt=0, le=3600)] = DEFAULT_PROBE_TIMEOUT_SECONDS
+    """How long a check may take before it counts as failed."""
     grace_seconds: Annotated[Number, Field(gt=0, le=86400)] = 60
     """The time allowed for the first success, counted from the start of the process."""
     failures: Annotated[Int, Field(ge=1, le=1000)] = 3
@@ -264,6 +278,11 @@ class Probe(Frozen):
                 "http", "scheme or host not allowed: use a path, or http:// with localhost or ${node.address}"
             )
         return self
+
+    @property
+    def has_timeout(self) -> bool:
+        """Whether the timeout differs from the one that older agents always apply."""
+        return self.timeout_seconds != DEFAULT_PROBE_TIMEOUT_SECONDS
 
 
 class Container(Frozen):
@@ -335,6 +354,11 @@ class Container(Frozen):
         return self
 
     @property
+    def permissions(self) -> tuple[str, ...]:
+        """The permissions that the node's agent must grant."""
+        return required_permissions(self.cap_add, self.network)
+
+    @property
     def has_options(self) -> bool:
         """Whether a field is set that requires the `container-options` driver."""
         return any(value for name, value in vars(self).items() if name not in BASIC_CONTAINER_FIELDS)
@@ -393,7 +417,8 @@ class PartialRequirements(Frozen):
     """Capabilities that the node must have, as set by `rmctl agent --capability`."""
     required_host_ports: Ports | None = None
     """Node ports to reserve exclusively, as `PORT/tcp`, `PORT/udp` or `PORT/sctp`. `8180:80/tcp` forwards node port
-    8180 to container port 80. `8101+/tcp` gives the jobs of an entry with `count` the ports 8101, 8102 and so on."""
+    8180 to container port 80, and `127.0.0.1:8180:80/tcp` does so only for clients on the node. `8101+/tcp` gives the
+    jobs of an entry with `count` the ports 8101, 8102 and so on."""
     required_gpu_capacity: GpuPart | None = None
     """The share of one GPU to reserve; 1 is the whole device."""
     required_gpu_model: Annotated[Text, Field(min_length=1)] | None = None
@@ -455,6 +480,16 @@ class Requirements(PartialRequirements):
         """The job's host ports, without their container port mappings."""
         return tuple(map(host_port, self.required_host_ports))
 
+    @property
+    def loopback_ports(self) -> tuple[str, ...]:
+        """The host ports that are published only on 127.0.0.1."""
+        return tuple(host_port(port) for port in self.required_host_ports if port.startswith(LOOPBACK))
+
+    def reachable_ports(self, host_ports: Sequence[str] | None = None) -> tuple[str, ...]:
+        """Return the host ports that accept connections at the node's address. `host_ports` defaults to the job's."""
+        loopback = self.loopback_ports
+        return tuple(port for port in (self.host_ports if host_ports is None else host_ports) if port not in loopback)
+
 
 class LogSettings(Frozen):
     """Retention of a job's output."""
@@ -476,8 +511,8 @@ class Work(Frozen):
     working_dir: WorkingDir = "."
     """The working directory, relative to the job's directory on the node. An absolute path requires `image`."""
     env: Environment = Field(default_factory=dict)
-    """Environment variables. Names that start with `RM_` or `NORSK_` are reserved. On a node with GPUs, rmctl
-    overrides `CUDA_VISIBLE_DEVICES` and `NVIDIA_VISIBLE_DEVICES`."""
+    """Environment variables. Names that start with `RM_` or `NORSK_` are reserved, and only a container's may contain
+    `.` or `-`. On a node with GPUs, rmctl overrides `CUDA_VISIBLE_DEVICES` and `NVIDIA_VISIBLE_DEVICES`."""
     secret_env: Annotated[dict[Text, SecretVariable], AfterValidator(_environment)] = Field(default_factory=dict)
     """Environment variables whose values are read from secrets when the job starts. `command` and the probes can
     reference them as `${env.NAME}`."""
@@ -518,6 +553,11 @@ class Work(Frozen):
         if clash := name_clash(self.parameters):
             raise InvalidField("parameters", clash)
         return self
+
+    def container_only_variables(self) -> Iterator[tuple[str, str]]:
+        """Yield the field and name of each variable whose name is valid only in a container."""
+        for field, variables in (("env", self.env), ("secretEnv", self.secret_env)):
+            yield from ((field, name) for name in variables if not ENV_NAME.fullmatch(name))
 
     def secret_keys(self) -> Iterator[tuple[str, SecretKey]]:
         """Yield the field path and reference for each secret that the job uses."""

@@ -56,6 +56,8 @@ class FileSource(Frozen):
     revision: Revision | None = None
     """An opaque string, such as the key's digest in `rmctl secret list`. Changing it restarts the job, which then
     reads the secret's current value."""
+    read_only: Bool = False
+    """Prevent the container from changing the file. Requires an absolute path, where a `blob` is always read-only."""
 
     @model_validator(mode="after")
     def _one_source(self) -> FileSource:
@@ -116,6 +118,8 @@ class JobFile(Frozen):
     """Whether the secret's value is masked in the job's output."""
     revision: Text | None = None
     """The secret's revision, as given in the manifest."""
+    read_only: Bool = False
+    """Whether a text or secret file is mounted read-only."""
     template: Text | None = None
     """The template that supplies the file. Unset if it comes from the job entry."""
 
@@ -125,7 +129,7 @@ class JobFile(Frozen):
 
         It is part of run fingerprints, so the newer fields are omitted when they have their default values.
         """
-        optional = filter(None, ["ready" if self.ready else None, self.blob])
+        optional = filter(None, ["ready" if self.ready else None, self.blob, "readOnly" if self.read_only else None])
         secret_options = () if self.mask and self.revision is None else (self.mask, self.revision)
         return (self.digest, self.fill, self.each, self.secret, self.key, *optional, *secret_options)
 
@@ -177,6 +181,8 @@ def _paths(value: dict[str, FileSource]) -> dict[str, FileSource]:
         problem = None if path == ROOT and source.blob is not None else path_problem(path)
         if problem is not None:
             raise ValueError(f'"{path}" {problem}')
+        if source.read_only and not path.startswith("/"):
+            raise ValueError(f'"{path}" must be an absolute path in a container, because readOnly is set')
     problem = nesting_problem(value)
     if problem is not None:
         raise ValueError(problem)
@@ -235,8 +241,17 @@ def to_job_file(source: FileSource, template: str | None = None) -> JobFile:
             key=source.key,
             mask=source.mask,
             revision=source.revision,
+            read_only=source.read_only and source.blob is None,
             template=template,
         )
     fill = source.fill or source.each is not None
     digest = digest_of(source.text)
-    return JobFile(digest=digest, bytes=source.size, fill=fill, each=source.each, ready=source.ready, template=template)
+    return JobFile(
+        digest=digest,
+        bytes=source.size,
+        fill=fill,
+        each=source.each,
+        ready=source.ready,
+        read_only=source.read_only,
+        template=template,
+    )

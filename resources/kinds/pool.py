@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
+from rmctl.resources.records.permissions import check_permission
 from rmctl.resources.resource import Resource, Spec, Status
 
 LEAD_SECONDS = 300.0
@@ -107,6 +108,11 @@ class Machine(Frozen):
     containers: Bool = False
     """Whether instances run container jobs. With `install`, a container engine is installed; otherwise the image must
     include one."""
+    allow: tuple[Annotated[Text, AfterValidator(check_permission)], ...] = ()
+    """The permissions that containers may use, as for `rmctl agent --allow`. Requires `containers`."""
+    containers_only: Bool = False
+    """Whether instances reject jobs without an image, as with `rmctl agent --containers-only`. Requires
+    `containers`."""
     setup: Text | None = None
     """A shell script that runs as root before the agent starts. It is part of the user data, so it must not contain
     secrets."""

@@ -52,6 +52,8 @@ class Inventory:
     """The operating system's machine id, which is stable across reboots."""
     nics: tuple[Nic, ...] = ()
     drivers: tuple[Driver, ...] = ()
+    allowed: tuple[str, ...] = ()
+    """The values of the agent's `--allow`."""
     problem: str = ""
     """Why the agent is unable to operate, or empty."""
 

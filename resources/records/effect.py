@@ -24,6 +24,8 @@ NOT_SHARED = "JOB_REJECTED_NOT_SHARED"
 """The job mounts a host directory that the agent does not share."""
 NO_RUNTIME = "JOB_REJECTED_NO_RUNTIME"
 """The node has no container engine."""
+NOT_ALLOWED = "JOB_REJECTED_NOT_ALLOWED"
+"""The job needs a permission that the agent does not grant."""
 UNSUPPORTED = "UNSUPPORTED"
 """The driver or agent does not support the effect."""
 NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)

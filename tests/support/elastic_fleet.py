@@ -50,7 +50,7 @@ SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memor
 FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
 SCHEDULING = Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443")
 PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "template")
-DRIVERS = (Driver("process"), Driver("batch"), Driver("container"))
+DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"))
 
 
 def a_tier(name: str = "spot", **fields: Any) -> Document:

@@ -13,6 +13,7 @@ from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.resources.kinds.job import Clock, Job, LastExit, Run
+from rmctl.resources.kinds.job_entry import LOOPBACK
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.migration import Migration
@@ -161,7 +162,9 @@ class JobPresenter(Presenter[Job]):
         match self.ready.reason:
             case "Running" if status.pid:
                 attempt = joined(f"attempt {status.attempt}", restarts) if status.attempt > 1 else ""
-                return joined(f"pid {status.pid}", *status.ports, attempt)
+                loopback = job.spec.requirements.loopback_ports
+                ports = (LOOPBACK + port if port in loopback else port for port in status.ports)
+                return joined(f"pid {status.pid}", *ports, attempt)
             case "Dormant":
                 is_manual = job.spec.start_mode == "manual" and not _is_stopped(job)
                 return "startMode manual" if is_manual else f"stopped, {self._no_restart}"

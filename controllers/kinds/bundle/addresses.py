@@ -189,7 +189,7 @@ def _endpoint_of(
 
     `ports` defaults to the ports in the job's spec.
     """
-    name, port = job_display_name(job.name), first_port(job.spec.requirements.host_ports if ports is None else ports)
+    name, port = job_display_name(job.name), first_port(job.spec.requirements.reachable_ports(ports))
     if job.name == own.wire:
         return Place(job=name, address=OWN_ADDRESS, port=port)
     node = job.status.node

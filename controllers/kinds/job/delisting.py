@@ -66,7 +66,8 @@ def _wait(
     lists, now = list(_lists_with_alternative(builder)), builder.now
     if not lists:
         return builder, None
-    own = (job_display_name(builder.job.name), builder.view.node(row.node).address, first_port(row.ports))
+    port = first_port(builder.job.spec.requirements.reachable_ports(row.ports))
+    own = (job_display_name(builder.job.name), builder.view.node(row.node).address, port)
     users = (user for user, places in lists if any((place.job, place.address, place.port) == own for place in places))
     waiting_for = tuple(sorted({job_display_name(user.name) for user in users}))
     since = now if stop is None else min(stop.since, now)  # the clock may have been set back

@@ -182,7 +182,7 @@ def leader_of(builder: DecisionBuilder) -> Place:
     leader = next(job for job in (builder.job, *other_members(builder)) if job.spec.rank == 0)
     address = f"${{{NODE_ADDRESS}}}" if leader is builder.job else leader.status.address or ""
     return Place(
-        job=messages.display_name(leader), address=address, port=first_port(leader.spec.requirements.host_ports)
+        job=messages.display_name(leader), address=address, port=first_port(leader.spec.requirements.reachable_ports())
     )
 
 

@@ -21,6 +21,7 @@ from rmctl.resources.records.effect import (
     NO_IMAGE,
     NO_RUNTIME,
     NODE_SPECIFIC_ERRORS,
+    NOT_ALLOWED,
     NOT_SHARED,
     EffectRecord,
 )
@@ -180,10 +181,10 @@ def rejection_event(start: EffectRecord | RejectedStart) -> Event:
 def with_refusal(status: JobStatus, start: EffectRecord | RejectedStart, now: float, machine_image: str) -> JobStatus:
     """Add a rejected start to `status.refusals` if the node lacks something that the job needs.
 
-    A missing container engine is already visible in the node's labels. It is therefore recorded only for a new cloud
-    instance, so that no more instances are launched from the same machine image.
+    A missing container engine or permission is already visible in the node's labels. It is therefore recorded only for
+    a new cloud instance, so that no more instances are launched from the same machine image.
     """
-    if start.code not in NODE_SPECIFIC_ERRORS and not (start.code == NO_RUNTIME and machine_image):
+    if start.code not in NODE_SPECIFIC_ERRORS and not (start.code in (NO_RUNTIME, NOT_ALLOWED) and machine_image):
         return status
     others = [refusal for refusal in known_refusals(status, now) if refusal.node != start.target]
     latest = Refusal(

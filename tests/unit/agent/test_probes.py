@@ -15,7 +15,6 @@ from threading import Thread
 import anyio
 import pytest
 
-from rmctl.agent.jobs import probes
 from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
 from rmctl.agent.start_request import Probe
 from tests.support.agent_world import gone
@@ -82,13 +81,25 @@ async def test_a_secret_in_a_url_is_encoded_and_left_out_of_the_message(tmp_path
         )
 
 
-async def test_the_timeout_covers_the_whole_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probes, "PROBE_TIMEOUT_SECONDS", 0.1)
+async def test_the_timeout_covers_the_whole_response(tmp_path: Path) -> None:
     with HTTPServer(("127.0.0.1", 0), EndlessHeader) as pages:
         Thread(target=pages.handle_request, daemon=True).start()
         url = f"http://127.0.0.1:{pages.server_port}/"
         with anyio.fail_after(60):
-            assert await run_probe(Probe(http=url), ProbeTarget(tmp_path, {}, "127.0.0.1", 0)) == f"{url} timed out"
+            probe = Probe(http=url, timeout_seconds=0.1)
+            assert await run_probe(probe, ProbeTarget(tmp_path, {}, "127.0.0.1", 0)) == f"{url} timed out"
+
+
+async def test_an_exec_probe_fails_after_its_timeout(tmp_path: Path) -> None:
+    probe = Probe(exec=("sleep", "2"), timeout_seconds=0.05)
+    assert await run_probe(probe, ProbeTarget(tmp_path, {"PATH": os.defpath}, "127.0.0.1", 0)) == "sleep timed out"
+
+
+async def test_a_loopback_port_is_probed_on_the_loopback_address(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        target = ProbeTarget(tmp_path, {}, "127.0.0.31", port, loopback_ports=(f"{port}/tcp",))
+        assert await run_probe(Probe(tcp=port), target) is None
 
 
 @pytest.mark.parametrize("probe", [Probe(exec=("true",)), Probe(tcp=1), Probe(http="/")], ids=["exec", "tcp", "http"])

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rmctl.agent.containers.podman import translate_settings
 from rmctl.agent.errors import InvalidSpec
+from rmctl.agent.jobs import environment, job_files
 from rmctl.agent.jobs.containers import settings_of
-from rmctl.agent.start_request import from_document, from_wire
+from rmctl.agent.start_request import JobFile, from_document, from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.expansion import expand, run_fingerprint
@@ -156,3 +158,71 @@ def test_the_agent_validates_options_again(options: wire.ContainerOptions) -> No
     start.container.options.CopyFrom(options)
     with pytest.raises(InvalidSpec, match=r"^container: "):
         from_wire(start)
+
+
+def test_a_loopback_port_is_reserved_on_the_node_but_published_only_on_127_0_0_1() -> None:
+    entry = a_job_entry(image="nginx", count=2, readiness={"tcp": 8180}, env={"PORT": "${port}"})
+    entry["requirements"]["requiredHostPorts"] = ["127.0.0.1:8180+:80/tcp", "9000+/tcp"]
+    _, second = (job.spec for job in expand("site", parse(BundleSpec, a_bundle(entry)), {}))
+    assert second.requirements.host_ports == ("8181/tcp", "9001/tcp")
+    assert second.requirements.reachable_ports() == ("9001/tcp",)
+    assert (second.readiness and second.readiness.tcp, second.env) == (8181, {"PORT": "8181"})
+    request = from_document(from_wire(start_of(second)).to_document())
+    assert settings_of(request, {}, [], "10.0.0.17")["HostConfig"]["PortBindings"] == {
+        "80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8181"}],
+        "9001/tcp": [{"HostIp": "10.0.0.17", "HostPort": "9001"}],
+    }
+
+
+def with_ports(*ports: str) -> dict[str, Any]:
+    return {"requirements": {"requiredCapacity": 1, "requiredHostPorts": list(ports)}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [
+        (with_ports("10.0.0.1:8180:80/tcp"), "the only address allowed is 127.0.0.1"),
+        (with_ports("127.0.0.1:8180:80"), "use 127.0.0.1:8180:80/tcp"),
+        (with_ports("127.0.0.1:8180:80/tcp", "8180/tcp"), 'duplicate value "8180/tcp"'),
+        (with_ports("127.0.0.1:80/tcp") | {"image": None}, "requires an image"),
+        (with_ports("127.0.0.1:80/tcp") | {"container": {"network": "host"}}, "when container.network is host"),
+        ({"env": {"discovery.type": "x"}, "image": None}, 'env: "discovery.type": expected letters, digits and _'),
+        ({"env": {"a=b": "x"}}, 'env: "a=b": expected letters, digits and _'),
+        ({"files": {"a.conf": {"text": "x", "readOnly": True}}}, "must be an absolute path in a container"),
+    ],
+)
+def test_a_container_feature_is_rejected_where_it_cannot_work(fields: dict[str, Any], problem: str) -> None:
+    with pytest.raises(Invalid) as raised:
+        spec_of(**fields)
+    (error,) = raised.value.errors
+    assert problem in str(error)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        with_ports("127.0.0.1:80/tcp"),
+        {"env": {"discovery.type": "x"}},
+        {"liveness": {"tcp": 80, "timeoutSeconds": 30}},
+        {"files": {"/a.conf": {"text": "x", "readOnly": True}}},
+    ],
+)
+def test_a_feature_that_an_older_agent_would_ignore_needs_a_new_agent(fields: dict[str, Any]) -> None:
+    assert spec_of(**fields).needs_container_options
+
+
+def test_a_probe_timeout_and_a_dotted_variable_reach_the_agent() -> None:
+    request = from_wire(start_of(spec_of(env={"a.b-c": "x"}, liveness={"tcp": 80, "timeoutSeconds": 30})))
+    assert request.liveness is not None
+    assert request.liveness.timeout_seconds == 30
+    assert environment.build(request, {}, {}, address="10.0.0.17")["a.b-c"] == "x"
+
+
+def test_a_read_only_file_is_mounted_read_only_and_a_reload_cannot_change_that(tmp_path: Path) -> None:
+    writable, read_only = (
+        spec_of(files={"/a.conf": {"text": "x", "readOnly": flag}}, reloadSignal="HUP") for flag in (False, True)
+    )
+    assert run_fingerprint(writable) != run_fingerprint(read_only)
+    files = [JobFile("/a", "x", read_only=True), JobFile("/b", "x", secret=True, read_only=True), JobFile("/c", "x")]
+    locations = job_files.FileLocations(tmp_path, "job", tmp_path / "mounts", tmp_path / "record")
+    assert list(job_files.write(files, locations, lambda: tmp_path, user="")) == ["/a:ro", "/b:ro", "/c"]
