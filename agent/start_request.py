@@ -167,13 +167,13 @@ class StartRequest:
 def _field_to_document(value: object) -> object:
     if isinstance(value, PrivateNetwork):
         return asdict(value)
-    return _changed_fields(value) if isinstance(value, Probe | Container) else value
+    return _without_unused(value) if isinstance(value, Probe | Container) else value
 
 
-def _changed_fields(value: Probe | Container) -> Document:
-    """Return the fields that are not at their defaults. Every release requires a probe's `exec`."""
-    defaults = asdict(type(value)())
-    return {name: item for name, item in asdict(value).items() if item != defaults[name] or name == "exec"}
+def _without_unused(value: Probe | Container) -> Document:
+    """Return the fields, except for unused ones that version 0.1 agents do not recognize."""
+    defaults, newer = asdict(type(value)()), ("options", "loopback_ports", "timeout_seconds")
+    return {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
 
 
 def directory_name(project: str, job: str) -> str:
