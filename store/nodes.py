@@ -257,7 +257,7 @@ def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
     fields = json.loads(text)
     extra = {"lost_seconds": fields.pop(LOST_SECONDS, 0.0), "silent_seconds": fields.pop(SILENT_SECONDS, 0.0)}
     extra |= {name: fields.pop(name) for name in OPTIONAL_FACTS if name in fields}
-    lists = {name: tuple(fields[name]) for name in ("capabilities", "images")}
+    lists = {name: tuple(fields.get(name, ())) for name in ("capabilities", "images", "allowed")}
     nics = tuple(Nic(**nic | {"addresses": tuple(nic["addresses"])}) for nic in fields.get("nics", ()))
     drivers = tuple(Driver(**driver | {"kinds": tuple(driver["kinds"])}) for driver in fields.get("drivers", ()))
     devices = tuple(Device(**device) for device in fields.get("devices", ()))
