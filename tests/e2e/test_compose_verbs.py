@@ -136,7 +136,8 @@ def test_a_password_that_was_set_by_hand_is_not_overwritten_silently(shop: Shop)
     refused = shop.rmctl("apply -f compose.yaml")
     assert (refused.code, refused.err.splitlines()[-1]) == (3, "hint: use --force-conflicts to overwrite it")
     assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == "by-hand"
-    assert shop.rmctl("apply -f compose.yaml --force-conflicts").code == 0
+    forced = shop.rmctl("apply -f compose.yaml --force-conflicts")
+    assert "running jobs may have another value for db.DB_PASSWORD; run `rmctl restart bundle/shop`" in forced.err
     assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == PASSWORD
 
 

@@ -14,6 +14,7 @@ from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
 PASSWORD = f"{secrets.token_hex(12)} $${{param.x}}/$"
+NO_ENGINE = ("--engine", "none")
 BUNDLE = """\
 apiVersion: rmctl/v1
 kind: bundle
@@ -64,7 +65,7 @@ def await_probe_of_restarted_agent(fleet: Fleet, *flags: str) -> None:
 def shop() -> Iterator[Fleet]:
     with a_fleet() as fleet:
         fleet.server()
-        fleet.agent("mybox", "--capacity", "4")
+        fleet.agent("mybox", "--capacity", "4", *NO_ENGINE)
         for key, value in (("password", PASSWORD), ("host", "db.example"), ("motd", "welcome back")):
             assert fleet.rmctl("secret", "set", "shop", key, stdin=value).code == 0
         result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=BUNDLE.replace("REVISION", "first"))
@@ -78,7 +79,7 @@ def test_references_are_filled_once_and_only_masked_secrets_are_hidden(shop: Fle
 
 
 def test_a_restarted_agent_fills_the_probe_without_reading_the_value_from_disk(shop: Fleet) -> None:
-    await_probe_of_restarted_agent(shop)
+    await_probe_of_restarted_agent(shop, *NO_ENGINE)
     assert files_with_password(shop) == [shop.directory / "secrets" / "default" / "shop.json"]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflic
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, limits, resource_list, writes
 from rmctl.api.http.resources.admission import copy_fleet, preview_admission
-from rmctl.api.http.resources.attached_secrets import warn_of_newer_values
+from rmctl.api.http.resources.attached_secrets import with_current_revisions
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.planning import plan_document
 from rmctl.api.http.resources.references import References, warn_of_empty_volumes
@@ -258,10 +258,11 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
 
 def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, lookups: References) -> writes.WriteResult:
     """Write the earlier spec and restore its field ownership."""
-    target, live = step.target, step.live
+    document, secret_warnings = with_current_revisions(tx, step.ref.project, step.target.document)
+    target, live = replace(step.target, document=document), step.live
     if live is None:
         assert step.deleted is not None
-        written = _restore(tx, step, step.deleted, options, lookups)
+        written = _restore(tx, replace(step, target=target), step.deleted, options, lookups)
     elif live.deletion_timestamp is not None and target.number == live.generation:
         resources.cancel_deletion(tx, live, live.document)
         restored = resources.get(tx, step.ref)
@@ -277,7 +278,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         audit.record_write(tx, caller, resource, written.outcome, repeats=target.number)
         message = f"generation {resource.generation} restores generation {target.number} ({printable(caller.name)})"
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
-    return written.with_warnings(warn_of_newer_values(tx, resource))
+    return written.with_warnings(secret_warnings)
 
 
 def _restore(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -15,10 +16,10 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.secret_references import secret_references
 from rmctl.resources.validation import FieldError
+from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
-from rmctl.store.resource_rows import AnyResource
 
 FIELDS = {"document", "name", "values"}
 EXPECTED = 'expected a list of {"document": INDEX, "name": STRING, "values": {KEY: STRING}}'
@@ -103,6 +104,11 @@ def list_unstored(submissions: Sequence[Submission]) -> dict[tuple[str, str, str
     }
 
 
+def mark_managed(tx: Tx, keys: Iterable[tuple[str, str, str]]) -> None:
+    for key in keys:
+        secrets.mark_managed(tx, *key)
+
+
 def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | None) -> SecretChange | None:
     """Add a document's new and changed keys to the secret index. Returns None if there are none.
 
@@ -130,16 +136,44 @@ def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | Non
     return SecretChange(secret.name, tuple(changed)) if changed else None
 
 
-def warn_of_newer_values(tx: Tx, restored: AnyResource) -> list[str]:
-    """Warn about the managed keys that have changed since a spec was applied, because an undo cannot revert them."""
-    project, newer = restored.ref.project, dict[str, dict[str, None]]()
-    for reference in secret_references(restored.document):
-        name, key, revision = reference["secret"], reference["key"], reference.get("revision")
-        is_pinned = revision is not None and secrets.is_managed(tx, project, name, key)
-        if is_pinned and secrets.find_digest(tx, project, name, key) != revision:
-            newer.setdefault(name, {})[key] = None
-    return [
+def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
+    """Warn if a key gets back the revision that the live spec has, so that jobs with another value keep running.
+
+    That happens when an apply overwrites a value from `rmctl secret set`. Call this before `record`.
+    """
+    secret, project = submission.secret, submission.ref.project
+    live = None if secret is None else resources.find(tx, submission.ref)
+    if secret is None or live is None:
+        return []
+    keys = {
+        reference["key"]
+        for reference in secret_references(live.document)
+        if reference["secret"] == secret.name
+        and (revision := secret.digests.get(reference["key"])) is not None
+        and reference.get("revision") == revision
+        and secrets.find_digest(tx, project, secret.name, reference["key"]) not in (None, revision)
+    }
+    remedy = f"run `rmctl restart {submission.ref}`"
+    return (
+        [f"running jobs may have another value for {abridged(sorted(keys), MAX_NAMED_KEYS)}; {remedy}"] if keys else []
+    )
+
+
+def with_current_revisions(tx: Tx, project: str, spec: Document) -> tuple[Document, list[str]]:
+    """Return an earlier spec with the managed keys' current revisions, and warnings that name the changed keys.
+
+    An undo cannot revert values. If it restored their revisions, applying the earlier values would restart nothing.
+    """
+    updated, newer = deepcopy(spec), dict[str, set[str]]()
+    for reference in secret_references(updated):
+        name, key = reference["secret"], reference["key"]
+        if "revision" in reference and secrets.is_managed(tx, project, name, key):
+            digest = secrets.find_digest(tx, project, name, key)
+            if digest not in (None, reference["revision"]):
+                reference["revision"] = digest
+                newer.setdefault(name, set()).add(key)
+    return updated, [
         f"undo does not revert secret values: secret {name} keeps the newer value of "
-        f"{abridged(list(keys), MAX_NAMED_KEYS)}; to revert it, apply the compose file with the earlier value"
+        f"{abridged(sorted(keys), MAX_NAMED_KEYS)}; to revert it, apply the compose file with the earlier value"
         for name, keys in newer.items()
     ]

@@ -31,7 +31,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.resources.wire import to_wire
-from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
@@ -101,7 +100,7 @@ class BatchRoutes(RouteGroup):
         if files is None or not values:
             return
         await self._threads.write(lambda tx: apply(tx, submissions, options, self._services.criteria), dry_run=True)
-        await self._threads.write(lambda tx: [secrets.mark_managed(tx, *key) for key in values])
+        await self._threads.write(partial(attached_secrets.mark_managed, keys=values.keys()))
         await self._threads.run_writing(lambda: [files.put(*key, value) for key, value in values.items()])
 
 
@@ -238,9 +237,10 @@ def apply(
         return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
 
     def write_with_secret(submission: Submission) -> writes.WriteResult:
+        warnings = attached_secrets.warn_of_missed_restart(tx, submission)
         secret = attached_secrets.record(tx, submission, force=options.force, audited=audited)
         written = write_or_replay(submission)
-        return written if secret is None else changed(written, secret=secret)
+        return written if secret is None else changed(written, secret=secret).with_warnings(warnings)
 
     if replay is not None:
         refs = [submission.ref for submission in submissions]

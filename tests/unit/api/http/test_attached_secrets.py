@@ -98,7 +98,7 @@ def test_a_key_that_was_set_by_hand_is_overwritten_only_by_force(server: Server)
     assert server.apply({"A": "theirs"}, force=True).secret == (NAME, ("A",))
 
 
-def test_undo_warns_that_it_does_not_revert_a_value(server: Server) -> None:
+def test_undo_keeps_a_newer_value_and_applying_the_earlier_one_rolls_it_out(server: Server) -> None:
     server.apply({"A": "old", "B": "same"})
     server.apply({"A": "new", "B": "same"})
     request = undo.UndoRequest(SHOP, 1, None)
@@ -106,6 +106,8 @@ def test_undo_warns_that_it_does_not_revert_a_value(server: Server) -> None:
     assert [warning.partition(";")[0] for warning in written.warnings] == [
         "undo does not revert secret values: secret shop-compose keeps the newer value of A"
     ]
+    assert written.resource.spec.jobs[0].secret_env["A"].revision == server.files.digest("new")
+    assert server.apply({"A": "old", "B": "same"}).outcome == "configured"
 
 
 def test_a_key_is_deleted_once_undo_can_no_longer_need_it(server: Server) -> None:
