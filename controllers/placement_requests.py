@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.controllers.instance_description import GPU, PROCESS, planned_shape
+from rmctl.controllers.instance_description import GPU, planned_shape
 from rmctl.controllers.instance_types import is_declared
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
@@ -14,6 +14,7 @@ from rmctl.placement import (
     BATCH,
     CONTAINER,
     CONTAINER_OPTIONS,
+    PROCESS,
     WHOLE,
     Amounts,
     Ask,
@@ -25,6 +26,7 @@ from rmctl.placement import (
     TierPolicy,
     capability_labels,
     driver_label,
+    permission_label,
 )
 from rmctl.placement.request import ANY_VALUE, SparePreference
 from rmctl.resources.device_asks import DeviceAsk
@@ -115,7 +117,7 @@ def request_for(
         ports=spec.requirements.host_ports,
         group_ports=tuple(port for member in group for port in member.spec.requirements.host_ports) if first else (),
         labels=capability_labels(tuple(dict.fromkeys(capabilities)))
-        | _drivers(spec, *(member.spec for member in group)),
+        | _agent_labels(spec, *(member.spec for member in group)),
         excluded=dict(excluded or {}),
         second_chance=second_chance,
         exclusive=exclusive(spec, siblings),
@@ -168,10 +170,13 @@ def _reservation_capabilities(spec: ReservationSpec) -> tuple[str, ...]:
     return (DEVICE_LIMITS,) if spec.devices and not spec.lease else ()
 
 
-def _drivers(*group: JobSpec) -> dict[str, str]:
+def _agent_labels(*group: JobSpec) -> dict[str, str]:
+    """Return the labels for the drivers and permissions that these jobs need."""
     labels = {driver_label(CONTAINER if spec.image else PROCESS): ANY_VALUE for spec in group}
     labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
-    return labels | {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
+    labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
+    containers = (spec.container for spec in group if spec.container is not None)
+    return labels | {permission_label(name): ANY_VALUE for container in containers for name in container.permissions}
 
 
 def estimated_end(spec: JobSpec, now: float) -> float | None:
