@@ -35,6 +35,7 @@ class Endpoint:
     address: IPv4Address
     aliases: tuple[str, ...]
     hosts: tuple[tuple[str, IPv4Address], ...]
+    has_stable_gateway: bool = True
 
     @property
     def gateway(self) -> IPv4Address:

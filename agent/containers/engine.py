@@ -33,6 +33,8 @@ MAX_MESSAGE_LENGTH = 500
 UNNAMED = "<none>"
 NOT_FOUND = 404
 PODMAN_API = "/libpod"
+STABLE_GATEWAY_SINCE = (5,)
+"""Podman 4 may come with a netavark that lets a bridge take the lowest MAC address among its ports."""
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 """Upgrades a request to a bidirectional stream."""
 BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
@@ -59,6 +61,8 @@ class Network(NamedTuple):
     subnets: tuple[str, ...]
     has_dns: bool = True
     """Whether the engine resolves the aliases of the network's containers. Podman needs a plugin for that."""
+    has_stable_gateway: bool = True
+    """Whether the bridge keeps its MAC address when a container leaves."""
 
 
 class EngineError(Exception):
@@ -185,7 +189,9 @@ class Engine:
         try:
             if self._podman_version:
                 subnets = tuple(pool["subnet"] for pool in network.get("subnets") or ())
-                return Network(network["name"], subnets, has_dns=bool(network.get("dns_enabled")))
+                is_cni = network.get("network_interface", "").startswith("cni-")
+                stable = is_cni or _parse_version(self._podman_version) >= STABLE_GATEWAY_SINCE
+                return Network(network["name"], subnets, bool(network.get("dns_enabled")), stable)
             pools = (network.get("IPAM") or {}).get("Config") or ()
             return Network(network["Name"], tuple(pool["Subnet"] for pool in pools if pool.get("Subnet")))
         except (KeyError, AttributeError, TypeError) as error:

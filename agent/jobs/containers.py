@@ -28,6 +28,12 @@ sys.exit(main(sys.argv[2:]))
 """
 RUNNER = (*ISOLATED_PYTHON, CODE, ROOT)
 LOG = {"Type": "json-file", "Config": {"max-size": str(LOG_BYTES)}}
+FAST_ARP_EXPIRY = {
+    "net.ipv4.neigh.eth0.base_reachable_time_ms": "1000",
+    "net.ipv4.neigh.eth0.delay_first_probe_time": "0",
+    "net.ipv4.neigh.eth0.retrans_time_ms": "200",
+}
+"""With these, a container notices its gateway's new MAC address within seconds instead of about a minute."""
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 """Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
 
@@ -142,6 +148,8 @@ def _join_network(settings: Document, endpoint: Endpoint) -> None:
     defined = {"localhost", *(entry.partition(":")[0] for entry in extra)}
     host["ExtraHosts"] = extra + [f"{name}:{address}" for name, address in endpoint.hosts if name not in defined]
     host["NetworkMode"] = endpoint.network
+    if not endpoint.has_stable_gateway:
+        host["Sysctls"] = FAST_ARP_EXPIRY | host.get("Sysctls", {})
     settings["NetworkingConfig"] = {
         "EndpointsConfig": {
             endpoint.network: {

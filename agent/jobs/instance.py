@@ -305,7 +305,10 @@ class JobInstance:
             await anyio.sleep(self._next_probe_delay(probe, age))
 
     async def _probe(self, probe: Probe) -> ProbeResult:
+        has_started = self.target.private_address is None or self._age() > 0
         result = await run_probe(probe, self.target)
+        if result is probes.NO_ROUTE and not (has_started and await self._is_running()):
+            result = "the container is not running"  # Podman's bridges exist only while they have containers
         if isinstance(result, str) and probe.exec and not await self._engine_responds():
             result = Inconclusive(ENGINE_NOT_RESPONDING)
         reason = result.reason if isinstance(result, Inconclusive) else ""

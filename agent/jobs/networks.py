@@ -97,7 +97,7 @@ class PrivateNetworks:
             network = network or await self._create(name, request, record.subnet)
         has_dns = network.has_dns and not request.container.options.dns  # Podman 4.3 replaces its DNS with these
         hosts = _host_entries(members, record.addresses, has_dns=has_dns)
-        return Endpoint(name, record.addresses[request.job], members[request.job], hosts)
+        return Endpoint(name, record.addresses[request.job], members[request.job], hosts, network.has_stable_gateway)
 
     def _name_of(self, request: StartRequest) -> str:
         """Return the engine's name for the job's network, or "". Its hash separates agents that share an engine."""

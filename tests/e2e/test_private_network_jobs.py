@@ -59,6 +59,11 @@ def test_unpublished_ports_are_probed_across_an_agent_restart_and_added_jobs_are
     assert [fetch(fleet, "shop/web", host) for host in ("sql", "cache")] == ["db", "cache"]
     assert status(fleet, "shop/primary/web", "instanceId") == instance
 
+    host = fleet.hosts["a"]
+    assert host.run("busybox", "ip", "link", "set", "podman1", "address", "02:00:00:00:00:01").returncode == 0
+    assert host.run("timeout", "15", "busybox", "wget", "-qO-", "10.213.0.3").stdout == "web\n", "stale ARP entry"
+    assert "no route" not in (fleet.directory / "agent.log").read_text()
+
     assert fleet.rmctl("exec", "shop/web", "--", "rm", "index.html").code == 0
     until(lambda: "returned HTTP 404" in fleet.rmctl("describe", "job/shop/primary/web").out)
 
