@@ -84,6 +84,8 @@ def _assignments(text: str, file: str, report: Report) -> Iterator[_Assignment]:
             yield _Assignment(name, text[start:position].partition(" #")[0].rstrip(), location, is_template=True)
         elif quoted := QUOTED[quote].match(text, position):
             position = quoted.end()
+            if text[position : position + 1].strip() not in ("", "#"):
+                report.warn(location, (name,), f"the value ends at its second {quote}; escape a quote with a backslash")
             value = quoted[1].replace("\\'", "'") if quote == "'" else ESCAPE.sub(_unescape, quoted[1])
             yield _Assignment(name, value, location, is_template=quote == '"')
         else:

@@ -65,7 +65,7 @@ def load(
     report = Report()
     sources = Sources(read, cwd, environment.get("HOME", ""), report)
     project = None
-    with report.size_limits():
+    with report.limits():
         project = _build_project(_read_inputs(files, sources, environment, name, env_files), sources, profiles)
     return Loaded(None if report.has_errors else project, report.findings)
 
@@ -83,7 +83,7 @@ def load_name(
     report = Report()
     sources = Sources(read, cwd, environment.get("HOME", ""), report)
     chosen = None
-    with report.size_limits():
+    with report.limits():
         chosen = _read_inputs(files, sources, environment, name, env_files).name
     return None if report.has_errors else chosen, report.findings
 

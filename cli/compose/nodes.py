@@ -8,6 +8,8 @@ from typing import Any
 
 from rmctl.cli.compose.findings import Location
 
+MAX_QUOTED_LENGTH = 200
+
 
 class Origin(Enum):
     """Where a variable's value came from."""
@@ -68,7 +70,8 @@ class Scalar:
             piece = f"${{{part.variables[0].name}}}" if part.is_external else part.text
             if not (part.is_external and pieces[-1:] == [piece]):
                 pieces.append(piece)
-        return f'"{"".join(pieces)}"'
+        text = "".join(pieces)
+        return f'"{text[:MAX_QUOTED_LENGTH]}..."' if len(text) > MAX_QUOTED_LENGTH else f'"{text}"'
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,7 @@ class Project:
     - Zero, false and empty values are retained.
     - A date stays as written, where compose reformats it.
     - `!reset` also removes a variable that was set in list syntax.
+    - `v:/data` mounts the volume `v`, where compose sees a Windows drive.
 
     As in compose, `extends` and `env_file` are resolved and removed, and so are unused networks, volumes, secrets and
     configs. A variable in `environment` that has no value anywhere is null.

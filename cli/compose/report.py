@@ -10,13 +10,15 @@ from rmctl.cli.compose.nodes import Scalar
 
 MAX_VALUES = 500_000
 MAX_CHARACTERS = 16_000_000
+MAX_FINDINGS = 1000
+TOO_LARGE = "the project expands to more than {}; check its aliases, variables and port ranges"
 
 
-class TooLarge(Exception):
-    """Aliases, variables, ranges or `extends` expand beyond the limits, which ends the load."""
+class LimitExceeded(Exception):
+    """The project is too large or has too many findings, which ends the load."""
 
-    def __init__(self, location: Location, limit: str) -> None:
-        super().__init__(f"the project expands to more than {limit}; check its aliases, variables and port ranges")
+    def __init__(self, location: Location, message: str) -> None:
+        super().__init__(message)
         self.location = location
 
 
@@ -52,26 +54,28 @@ class Report:
         return f'"{self._placeholders.get(key, key)}"'
 
     def spend(self, location: Location, values: int, characters: int = 0) -> None:
-        """Count values before they are created. Raises TooLarge."""
+        """Count values before they are created. Raises LimitExceeded."""
         self._values += values
         self._characters += characters
         if self._values > MAX_VALUES:
-            raise TooLarge(location, f"{MAX_VALUES} values")
+            raise LimitExceeded(location, TOO_LARGE.format(f"{MAX_VALUES} values"))
         if self._characters > MAX_CHARACTERS:
-            raise TooLarge(location, f"{MAX_CHARACTERS} characters")
+            raise LimitExceeded(location, TOO_LARGE.format(f"{MAX_CHARACTERS} characters"))
 
     @contextmanager
-    def size_limits(self) -> Iterator[None]:
-        """End the block with an error when `spend` exceeds a limit."""
+    def limits(self) -> Iterator[None]:
+        """End the block with an error when a limit is exceeded."""
         try:
             yield
-        except TooLarge as problem:
-            self.error(problem.location, (), str(problem))
+        except LimitExceeded as problem:
+            self._findings[problem.location, (), str(problem)] = error(problem.location, (), str(problem))
 
     def _masked(self, path: KeyPath) -> KeyPath:
         # The first three keys, such as services.web.networks, are always literal.
         return (*path[:3], *(self._placeholders.get(key, key) if isinstance(key, str) else key for key in path[3:]))
 
     def _add(self, finding: Finding) -> None:
+        if len(self._findings) >= MAX_FINDINGS:
+            raise LimitExceeded(finding.location, f"stopped after {MAX_FINDINGS} errors and warnings")
         # A mistake in an anchor is reported once, however many services use the anchor.
         self._findings.setdefault((finding.location, finding.path[-1:], finding.message), finding)

@@ -143,7 +143,7 @@ def check_env_file(data: bytes) -> None:
     """Findings have a line and quote no value, and every parsed value survives being written back in quotes."""
 
     def parse(text: str, report: Report, *, is_raw: bool = False) -> dict[str, Scalar]:
-        with report.size_limits():
+        with report.limits():
             return parse_env_file(text, ".env", report, outer=COMPOSE_VARIABLES, earlier={}, is_raw=is_raw)
         return {}
 

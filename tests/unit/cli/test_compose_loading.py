@@ -235,6 +235,10 @@ def test_no_message_quotes_a_value_from_an_env_file(text: str) -> None:
             ".env:2: A: the value is not UTF-8 text; save the file as UTF-8",
         ),
         (
+            {"compose.yaml": APP.encode(), ".env": b'PASSWORD="pass"word\n'},
+            '.env:1: PASSWORD: the value ends at its second "; escape a quote with a backslash',
+        ),
+        (
             {"compose.yaml": APP.encode(), ".env": b"PASSWORD=pa$sword\n"},
             (
                 ".env:1: PASSWORD: the value refers to a variable that is not set; "
@@ -282,6 +286,13 @@ BOMBS = {
 def test_unbounded_input_is_rejected(name: str) -> None:
     text, message = BOMBS[name]
     assert [finding.message for finding in Case.parse(text).load().findings] == [message]
+
+
+def test_the_number_and_length_of_messages_are_limited() -> None:
+    assert findings(APP + "--- .env\n" + "?\n" * 5000)[1000:] == [".env:1001: stopped after 1000 errors and warnings"]
+    assert findings(APP + f"    init: {'a' * 5000}\n") == [
+        f'compose.yaml:4: services.app.init: expected true or false, got "{"a" * 200}..."'
+    ]
 
 
 @pytest.mark.parametrize("name", ["interpolation", "env-file"])
