@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -57,7 +57,7 @@ def _without_duplicates(value: tuple[str, ...]) -> tuple[str, ...]:
 
 
 _List = (Field(max_length=MAX_ITEMS), AfterValidator(_without_duplicates))
-_Map = Field(default_factory=dict, max_length=MAX_ITEMS)
+_Map: Any = Field(default_factory=dict, max_length=MAX_ITEMS)
 
 HostName = Annotated[Text, Field(max_length=64), AfterValidator(rules.check_host_name)]
 Aliases = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_host_name)], ...], *_List]

@@ -104,9 +104,9 @@ def _machine(machine: Machine, kind: str) -> Iterator[Finding]:
     yield from _check_names("machine.subnets", machine.subnets)
     yield from _check_names("machine.securityGroups", machine.security_groups)
     yield from _check_name("machine.instanceProfile", machine.instance_profile)
-    for field, value in (("allow", machine.allow), ("containersOnly", machine.containers_only)):
-        if value and not machine.containers:
-            yield Finding(f"machine.{field}", value, "requires machine.containers: true")
+    for field, setting in (("allow", machine.allow), ("containersOnly", machine.containers_only)):
+        if setting and not machine.containers:
+            yield Finding(f"machine.{field}", setting, "requires machine.containers: true")
     for key, value in machine.labels.items():
         problem = (
             f"the {SYSTEM} prefix is reserved for system labels" if key.startswith(SYSTEM) else pair_problem(key, value)
