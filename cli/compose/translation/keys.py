@@ -47,12 +47,12 @@ CONVERTED, NO_EFFECT = Accepted.CONVERTED, Accepted.NO_EFFECT
 
 USE_NAMES = "put the services in one project, where they reach each other by name"
 USE_CAPABILITIES = "use cap_add for the capabilities that the service needs"
-USE_DEVICES = "remove it; for a GPU, add requirements.devices to the output of `rmctl convert`"
+USE_DEVICES = "remove it, and for a GPU add requirements.devices to the output of `rmctl convert`"
 USE_NODE_STORAGE = "mount the storage on the node, and use its absolute path"
 USE_A_SERVICE = "run the command in its own service, and order the services with depends_on"
 LABELS = Ignored("rmctl does not set labels")
 LIMIT = Ignored("rmctl enforces only the memory limit")
-TERMINAL = Ignored("jobs have no terminal or standard input")
+TERMINAL = Ignored("jobs have no terminal or standard input, so an interactive shell exits immediately")
 ROLLOUT = Ignored("rmctl uses its own rollout rules")
 BACKOFF = Ignored("rmctl restarts a job with backoff, up to an hourly limit")
 OWNERSHIP = Ignored("the file is readable by the container's user, and is not executable")
