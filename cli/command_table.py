@@ -84,6 +84,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "open": Verb("rmctl.cli.commands.open", "open_pages", "open the web UI in a browser"),
         "config": Verb("rmctl.cli.commands.config", "app", "manage users, contexts and the kubeconfig"),
         "init": Verb("rmctl.cli.commands.init", "init", "print a starter manifest"),
+        "convert": Verb("rmctl.cli.commands.convert", "convert", "print the bundle for a compose project"),
         "secret": Verb("rmctl.cli.commands.secret", "app", "set, list or delete job secrets"),
         "reserve": Verb("rmctl.cli.commands.reserve", "reserve", "reserve devices and capacity for a period of time"),
         "dev": Verb("rmctl.cli.demo.commands", "app", "replay a placement decision, or run a fake GitHub API"),

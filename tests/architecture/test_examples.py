@@ -19,7 +19,7 @@ from tests.architecture.tree import ROOT, relative_path
 DIRECTORY = ROOT / "examples"
 EXAMPLES = sorted([*DIRECTORY.glob("*.yaml"), DIRECTORY / "bundle.json"])
 CLOUD = sorted(DIRECTORY.glob("11-cloud/*.yaml"))
-WITH_EXPECTATION = sorted(set(DIRECTORY.rglob("*.yaml")) - set(CLOUD))
+WITH_EXPECTATION = sorted(set(DIRECTORY.rglob("*.yaml")) - {*CLOUD, DIRECTORY / "12-compose" / "compose.yaml"})
 DATA = ROOT / "tests" / "data"
 EXPECTATION = re.compile(r"[A-Z]\w*(=(True|False|Unknown))?(/[A-Z]\w*)?")
 

@@ -79,6 +79,11 @@ class BundleDraft:
     def document(self) -> Setting:
         return Setting(self.project.document)
 
+    def has_custom_name(self, declaration: Setting) -> bool:
+        """Whether a top-level network or volume sets `name`. An external one always has a name, and is rejected."""
+        is_default = declaration["name"].text == f"{self.project.name}_{declaration.key}"
+        return not is_default and not declaration["external"].flag
+
     def warn(self, setting: Setting, message: str) -> None:
         self.findings.append(warning(setting.node.location, setting.path, message))
 

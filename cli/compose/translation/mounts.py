@@ -54,8 +54,8 @@ def translate_volumes(bundle: BundleDraft, job: JobDraft) -> None:
 def _mount_volume(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     source, target = mount["source"].text, _claim(job, mount["target"].text, mount)
     if source:
-        declared = bundle.document["volumes"][source]["name"]
-        if declared.text not in ("", f"{bundle.project.name}_{source}"):
+        if bundle.has_custom_name(bundle.document["volumes"][source]):
+            declared = bundle.document["volumes"][source]["name"]
             bundle.warn(declared, "the volume belongs to this bundle, and is not the engine's volume with this name")
             volumes = bundle.document["volumes"].children
             source = min(volume.key for volume in volumes if volume["name"].text == declared.text)
@@ -143,12 +143,13 @@ def _file_entry(bundle: BundleDraft, path: str, local: LocalPath, origin: Settin
     is_private = local.resolved in bundle.private_files
     text = _read(bundle, local, origin) if is_private or local.size_bytes <= MAX_SECRET_BYTES else ""
     has_password = not local.is_executable and any(password in text for password in bundle.passwords)
+    mode = {"readOnly": True} if is_read_only else {}
     if text and (is_private or has_password):
-        return bundle.store_secret(f"file.{names.volume_name(path)}", text, origin)
+        return {**bundle.store_secret(f"file.{names.volume_name(path)}", text, origin), **mode}
     if local.is_executable or bundle.text_bytes + local.size_bytes > MAX_BUNDLE_BYTES:
         return {"from": path, "upload": True}
     bundle.text_bytes += local.size_bytes
-    return {"from": path, "readOnly": True} if is_read_only else {"from": path}
+    return {"from": path, **mode}
 
 
 def translate_secrets_and_configs(bundle: BundleDraft, job: JobDraft) -> None:
@@ -168,7 +169,7 @@ def _declared_entry(bundle: BundleDraft, declaration: Setting) -> Document:
         return _file_entry(bundle, path, local, file, is_read_only=True)
     text = _content(bundle, declaration)
     if text and (is_secret or find_passwords(declaration["content"].scalar, bundle.passwords)):
-        return bundle.store_secret(f"file.{declaration.key}", text, declaration)
+        return {**bundle.store_secret(f"file.{declaration.key}", text, declaration), "readOnly": True}
     bundle.text_bytes += len(text.encode(errors="replace"))
     return {"text": text, "readOnly": True}
 

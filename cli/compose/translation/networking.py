@@ -98,5 +98,5 @@ def check_networks(bundle: BundleDraft) -> None:
             Setting(network.node, networks.path), "the networks become one, so all services can reach each other"
         )
     for network in networks.children:
-        if network["name"].text not in ("", f"{bundle.project.name}_{network.key}"):
+        if bundle.has_custom_name(network):
             bundle.warn(network["name"], "ignored: the network is private to this bundle")

@@ -1,0 +1,69 @@
+"""`rmctl convert`: prints the bundle for a compose project."""
+
+from __future__ import annotations
+
+from shlex import quote
+from typing import Annotated, Any
+
+import typer
+from ruamel.yaml.comments import CommentedMap, CommentedSeq
+
+from rmctl.cli.client.session import Session
+from rmctl.cli.compose.result import Conversion
+from rmctl.cli.manifests.compose import read_compose
+from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, ComposePool, EnvFiles, Profiles
+from rmctl.cli.output.formats import emit
+from rmctl.cli.output.terminal import print_info
+
+MAX_INLINE_CHARACTERS = 90
+
+
+def convert(
+    context: typer.Context,
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[FILE...]", help="compose files to merge, or a project directory [default: .]"),
+    ] = None,
+    files: Annotated[
+        list[str] | None, typer.Option("-f", "--filename", metavar="FILE", help="compose file; repeatable")
+    ] = None,
+    env_files: EnvFiles = None,
+    profiles: Profiles = None,
+    pool: ComposePool = "",
+    name: ComposeName = "",
+) -> int:
+    """Print the bundle for a compose project, and list the secret keys that it needs. Does not use a server."""
+    session: Session = context.obj
+    output_format = session.output("json", "yaml")
+    options = ComposeOptions(env_files, profiles, pool, name)
+    conversion = read_compose([*(files or ()), *(names or ())] or ["."], options)
+    document = conversion.document
+    if session.explicit_project:
+        document = {**document, "metadata": {**document["metadata"], "project": session.project}}
+    emit(_compact(document), output_format or "yaml")
+    _print_next_steps(session, conversion)
+    return 0
+
+
+def _compact(value: Any) -> Any:
+    """Mark the short lists and mappings of plain values, so that each is printed on one line."""
+    if not isinstance(value, dict | list):
+        return value
+    if isinstance(value, dict):
+        items, compact = list(value.values()), CommentedMap((key, _compact(item)) for key, item in value.items())
+    else:
+        items, compact = value, CommentedSeq(map(_compact, value))
+    is_flat = not any(isinstance(item, dict | list) or "\n" in str(item) for item in items)
+    if is_flat and len(str(value)) <= MAX_INLINE_CHARACTERS:
+        compact.fa.set_flow_style()
+    return compact
+
+
+def _print_next_steps(session: Session, conversion: Conversion) -> None:
+    if conversion.secret_values:
+        print_info("Set these secret keys before you apply the bundle:")
+        for key in conversion.secret_values:
+            print_info(session.scope_commands(f"  rmctl secret set {conversion.secret_name} {key}"))
+    jobs = conversion.document["spec"]["jobs"]
+    if any("from" in source for job in jobs for source in job.get("files", {}).values()):
+        print_info(f"Save the bundle in {quote(str(conversion.directory))}, because its file paths are relative.")

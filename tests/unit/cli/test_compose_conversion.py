@@ -1,0 +1,210 @@
+"""Converting the services of a compose project to jobs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from rmctl.resources.canonical_json import Document
+from tests.support.compose_conversion import PLAIN_JOB, Shop, fields, findings
+
+DB = "  db: {image: app}\n"
+CHECK = {"exec": ["/bin/sh", "-c", "check"], "periodSeconds": 30, "timeoutSeconds": 30, "failures": 3}
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Shop:
+    return Shop(tmp_path)
+
+
+def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
+    conversion = shop.service("")
+    assert conversion.document == {
+        "apiVersion": "rmctl/v1",
+        "kind": "bundle",
+        "metadata": {"name": "shop"},
+        "spec": {"network": "private", "jobs": [PLAIN_JOB]},
+    }
+    assert (conversion.secret_name, conversion.secret_values, conversion.findings) == ("shop-compose", {}, ())
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("command: sh -c 'echo $${HOME} $$$${x}'", {"command": ["sh", "-c", "echo $${HOME} $$${x}"]}),
+        ("entrypoint: [sh, '$${x}']\ncommand: [a]", {"container": {"entrypoint": ["sh", "${x}"]}, "command": ["a"]}),
+        ("entrypoint: []\ncommand: [a, b]", {"container": {"entrypoint": ["a"]}, "command": ["b"]}),
+        ("entrypoint: ['']\ncommand: [a]", {"container": {"entrypoint": ["a"]}}),
+        ("entrypoint: [a]\ncommand: []", {"container": {"entrypoint": ["a"]}}),
+        ("command: [a, '']", {"command": ["a", ""]}),
+        ("command: null", {}),
+        (
+            "environment: {A: true, B: 1, C: '', d.e: '$${F}'}",
+            {"env": {"A": "true", "B": "1", "C": "", "d.e": "$${F}"}},
+        ),
+        ("user: '0'\ninit: true\nread_only: false", {"container": {"user": "0", "init": True}}),
+        (
+            "cap_add: [CHOWN]\ncap_drop: [ALL, cap_chown]\nsecurity_opt: ['no-new-privileges:true']",
+            {"container": {"capAdd": ["CHOWN"], "capDrop": ["ALL"], "noNewPrivileges": True}},
+        ),
+        ("security_opt: [no-new-privileges=false]", {}),
+        (
+            "shm_size: 1500k\nsysctls: {net.core.somaxconn: 777}\nulimits: {core: 0, nofile: {soft: 1, hard: 2}}",
+            {
+                "container": {
+                    "shmMiB": 2,
+                    "sysctls": {"net.core.somaxconn": "777"},
+                    "ulimits": {"core": 0, "nofile": {"soft": 1, "hard": 2}},
+                }
+            },
+        ),
+        ("extra_hosts: ['node:host-gateway']", {"container": {"extraHosts": {"node": "host-gateway"}}}),
+        ("hostname: www", {"container": {"hostname": "www", "aliases": ["www"]}}),
+        ("network_mode: host\ncontainer_name: www", {"container": {"network": "host"}}),
+        (
+            "ports: ['80:81', '127.0.0.1:53:53/udp', '[::]:80:81', '90-91:90-91']",
+            {"requiredHostPorts": ["80:81/tcp", "127.0.0.1:53:53/udp", "90:90/tcp", "91:91/tcp"]},
+        ),
+        ("healthcheck: {test: check}", {"readiness": CHECK | {"graceSeconds": 300}}),
+        ("healthcheck: {test: check, start_period: 5m}", {"readiness": CHECK | {"graceSeconds": 480}}),
+        ("healthcheck: {test: check, disable: true}", {}),
+        ("healthcheck: {test: [NONE]}", {}),
+        ("restart: unless-stopped", {"restartOn": "always", "maxRestartsPerHour": 1000}),
+        ("restart: 'no'", {"onRuntimeFailure": "drop"}),
+        ("restart: always\ndeploy: {restart_policy: {condition: on-failure}}", {}),
+        ("stop_grace_period: 0s", {"stopGraceSeconds": 0}),
+        (
+            "deploy: {replicas: 2, resources: {limits: {memory: 1.5G}, reservations: {cpus: '0.25'}}}",
+            {"count": 2, "requiredMemoryMiB": 1536, "requiredCapacity": 0.25},
+        ),
+    ],
+)
+def test_a_key_becomes_a_field(shop: Shop, keys: str, expected: Document) -> None:
+    conversion = shop.service(keys)
+    assert (fields(conversion), findings(conversion)) == (expected, [])
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("command: ''", "warning 4 services.web.command: ignored: the image's command runs instead"),
+        ("environment: [UNSET]", "warning 4 services.web.environment.UNSET: not set, because"),
+        ("restart: on-failure:3", "warning 4 services.web.restart: the number of retries is ignored"),
+        ("pull_policy: never", 'warning 4 services.web.pull_policy: "never" is ignored'),
+        ("healthcheck: {retries: 9}", "warning 4 services.web.healthcheck: ignored: rmctl does not run the image's"),
+        ("network_mode: host\nports: ['80:80', '81:81']", "warning 5 services.web.ports: ignored: with network_mode"),
+        ("extra_hosts: ['a:10.0.0.1', 'a:10.0.0.2']", 'warning 4 services.web.extra_hosts.a: "10.0.0.2" is ignored'),
+        ("entrypoint: []", "error 4 services.web.entrypoint: an empty entry point requires a command"),
+        ("working_dir: app", 'error 4 services.web.working_dir: expected an absolute path, got "app"'),
+        ("restart: often", "error 4 services.web.restart: expected always, unless-stopped, on-failure or no, got"),
+        ("network_mode: none", 'error 4 services.web.network_mode: "none" is not supported'),
+        ("security_opt: ['seccomp:unconfined']", 'error 4 services.web.security_opt: "seccomp:unconfined" is not'),
+        ("ports: ['80']", "error 4 services.web.ports: rmctl does not choose host ports"),
+        ("ports: ['80-89:80']", "error 4 services.web.ports: rmctl does not choose host ports"),
+        ("ports: ['10.0.0.1:80:80']", 'error 4 services.web.ports: cannot publish on "10.0.0.1"'),
+        ("ports: ['80:80']\nscale: 2", "error 4 services.web.ports: several replicas cannot share a host port"),
+        ("cap_add:\n- CHOWN\n- FLY", "error 6 services.web.cap_add: expected a Linux capability"),
+        ("user: www\nsysctls: [vm.swappiness=1]", 'error 5 services.web.sysctls: "vm.swappiness" is not allowed'),
+        ("environment: [RM_A=b]", 'error 4 services.web.environment: "RM_A": names that start with RM_'),
+        ("scale: 65", "error 4 services.web.scale: must be <= 64, got 65"),
+    ],
+)
+def test_a_value_draws_a_finding_with_its_line(shop: Shop, keys: str, expected: str) -> None:
+    assert [finding[: len(expected)] for finding in findings(shop.service(keys))] == [expected]
+
+
+def test_all_errors_are_reported_together(shop: Shop) -> None:
+    conversion = shop.convert("""
+        services:
+          web:
+            build: .
+            privileged: true
+            stop_signal: LATER
+    """)
+    assert findings(conversion) == [
+        "error 3 services.web.build: rmctl does not build images; push the image to a registry, and name it with image",
+        "error 4 services.web.privileged: not supported; use cap_add for the capabilities that the service needs",
+        'error 5 services.web.stop_signal: expected a signal such as INT, QUIT or RTMIN+3, got "LATER"',
+    ]
+
+
+def test_a_server_error_is_located_by_its_longest_known_prefix(shop: Shop) -> None:
+    conversion = shop.service("environment:\n  a: b\n  a.b: c")
+    paths = ("spec.jobs[0].env.a.b", "spec.jobs[0].env.a", "spec.jobs[0].node", "spec.pool")
+    assert [str(conversion.locate(path, "bad")) for path in paths] == [
+        "compose.yaml:6: services.web.environment.a.b: bad",
+        "compose.yaml:5: services.web.environment.a: bad",
+        "compose.yaml:2: services.web: bad",
+        "compose.yaml: bad",
+    ]
+
+
+def test_a_service_keeps_every_host_name(shop: Shop) -> None:
+    rest = "  My_db: {image: app, container_name: store, networks: {default: {aliases: [sql]}}}"
+    conversion = shop.service("links: ['My_db:database']", rest)
+    assert findings(conversion) == []
+    assert fields(conversion) == {"after": {"my-db": "ready"}}
+    assert fields(conversion, 1) == {
+        "jobName": "my-db",
+        "container": {"aliases": ["My_db", "database", "store", "sql"]},
+    }
+
+
+@pytest.mark.parametrize(
+    ("keys", "rest", "expected"),
+    [
+        ("", "  Web: {image: app}", 'error 5 services.Web: would become the job "web", as would "web"'),
+        ("scale: 2", "  web_2: {image: app}", 'error 5 services.web_2: "web-2" clashes with a replica of "web"'),
+        ("container_name: db", DB, 'error 4 services.web.container_name: "db" already resolves to "db"'),
+        ("hostname: db", DB, 'warning 4 services.web.hostname: other services resolve this name to "db"'),
+        (
+            "ports: ['80:80']",
+            "  db: {image: app, ports: ['80:81']}",
+            'error 5 services.db.ports: port "80" is already published by "web"',
+        ),
+        ("networks: [a, b]", "networks: {a: {}, b: {}}", "warning 5 networks: the networks become one"),
+        ("", "networks: {default: {name: shared}}", "warning 5 networks.default.name: ignored: the network is private"),
+        (
+            "depends_on: {db: {condition: service_healthy}}",
+            DB,
+            "warning 4 services.web.depends_on.db: waits only for the start",
+        ),
+        (
+            "depends_on: {db: {condition: service_started, restart: true}}",
+            DB,
+            "warning 4 services.web.depends_on.db.restart: ignored",
+        ),
+        ("scale: 0", DB, "warning 4 services.web.scale: the service is skipped"),
+    ],
+)
+def test_services_that_affect_each_other_draw_a_finding(shop: Shop, keys: str, rest: str, expected: str) -> None:
+    assert [finding[: len(expected)] for finding in findings(shop.service(keys, rest))] == [expected]
+
+
+def test_long_names_are_shortened_and_stay_distinct(shop: Shop) -> None:
+    services = "".join(f"  {'a' * 70}{end}: {{image: app, environment: [PASSWORD={end}]}}\n" for end in "bc")
+    conversion = shop.convert(f"services:\n{services}")
+    assert findings(conversion) == []
+    assert [len(job["jobName"]) for job in conversion.document["spec"]["jobs"]] == [63, 63]
+    assert [(len(key), value) for key, value in conversion.secret_values.items()] == [(63, "b"), (63, "c")]
+
+
+@pytest.mark.parametrize(("required", "goal"), [("true", "completed"), ("false", "ended")])
+def test_a_service_that_is_awaited_as_completed_runs_once(shop: Shop, required: str, goal: str) -> None:
+    keys = f"depends_on: {{db: {{condition: service_completed_successfully, required: {required}}}}}"
+    conversion = shop.service(keys, DB)
+    assert fields(conversion) == {"after": {"db": goal}}
+    assert fields(conversion, 1) == {"jobName": "db", "onRuntimeFailure": "drop"}
+
+
+def test_a_rollout_waits_as_long_as_the_slowest_health_check(shop: Shop) -> None:
+    conversion = shop.service("healthcheck: {test: check, start_period: 1h}")
+    assert conversion.document["spec"]["update"] == {"readyTimeoutSeconds": 3780}
+
+
+def test_a_project_without_an_active_service_is_an_error(shop: Shop) -> None:
+    assert findings(shop.service("profiles: [debug]")) == [
+        "error 1 services: there are no services to run",
+        "warning 2 services.web: skipped; enable it with --profile debug",
+    ]

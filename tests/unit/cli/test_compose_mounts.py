@@ -1,0 +1,109 @@
+"""Converting a compose project's volumes, local paths and configs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from rmctl.cli.manifests.file_inlining import inline_files
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.validation import parse
+from tests.support.compose_conversion import Shop, fields, findings
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Shop:
+    return Shop(tmp_path / "shop")
+
+
+def test_volumes_belong_to_the_bundle_the_job_or_the_node(shop: Shop) -> None:
+    shop.write("db/data/.gitkeep")
+    keys = (
+        "volumes:\n- My.data:/a/:ro\n- /cache\n- /srv//media/:/c:ro\n- ./db/data:/d\n- ./logs:/e\n- /etc/localtime:/f"
+    )
+    conversion = shop.service(keys, "volumes: {My.data: }")
+    volumes = fields(conversion)["container"]["volumes"]
+    assert volumes.pop("/cache").startswith("cache-")
+    assert volumes == {"/a": "my-data:ro", "/c": "/srv/media:ro", "/d": "db-data", "/e": "logs"}
+    assert conversion.document["spec"]["volumes"] == ["db-data", "logs", "my-data"]
+    assert findings(conversion) == [
+        'warning 7 services.web.volumes: "/srv//media/" is a path on the node, so its agent must share it with --share',
+        'warning 8 services.web.volumes: "./db/data" is empty; using the volume "db-data" on the node instead',
+        'warning 9 services.web.volumes: "./logs" does not exist; using the volume "logs" on the node instead',
+        'warning 10 services.web.volumes: "/etc/localtime" is ignored: set TZ in environment to choose a time zone',
+    ]
+
+
+def test_tmpfs_mounts_keep_their_options(shop: Shop) -> None:
+    keys = "tmpfs: ['/a:size=1m', /b]\nvolumes: [{type: tmpfs, target: /c, tmpfs: {size: 1k, mode: 0o1777}}]"
+    assert fields(shop.service(keys)) == {
+        "container": {"tmpfs": {"/a": "size=1m", "/b": "", "/c": "size=1024,mode=1777"}}
+    }
+
+
+def test_local_paths_become_files_that_fit_in_a_bundle(shop: Shop) -> None:
+    for name in ("site/index.html", "a.conf", "b.conf"):
+        shop.write(name, "x" * 40_000)
+    shop.write("c.conf")
+    shop.write("run.sh").chmod(0o755)
+    keys = "volumes: ['${PWD}/site:/site:ro', './a.conf:/a:ro', './b.conf:/b:ro', './c.conf:/c', './run.sh:/run.sh:ro']"
+    conversion = shop.service(keys, PWD=str(shop.directory))
+    assert fields(conversion)["files"] == {
+        "/site": {"from": "./site"},
+        "/a": {"from": "./a.conf", "readOnly": True},
+        "/b": {"from": "./b.conf", "upload": True},
+        "/c": {"from": "./c.conf"},
+        "/run.sh": {"from": "./run.sh", "upload": True},
+    }
+    assert findings(conversion) == [
+        (
+            'warning 4 services.web.volumes: "./c.conf" is copied to the node and cannot store data; '
+            "add :ro, or use a named volume"
+        )
+    ]
+    assert len(inline_files(conversion.document, str(shop.directory / "compose.yaml"))) == 3
+    parse(BundleSpec, conversion.document["spec"])
+
+
+def test_configs_become_read_only_files(shop: Shop) -> None:
+    shop.write("a.conf")
+    rest = "configs: {a: {file: a.conf}, b: {content: 'level=${LEVEL} $${x}'}}"
+    assert fields(shop.service("configs: [a, {source: b, target: /etc/b}]", rest, LEVEL="1"))["files"] == {
+        "/a": {"from": "./a.conf", "readOnly": True},
+        "/etc/b": {"text": "level=1 ${x}", "readOnly": True},
+    }
+
+
+@pytest.mark.parametrize(
+    ("mounts", "expected"),
+    [
+        ("'~/data:/a'", '"~/data" is outside the project directory; use an absolute path on the node'),
+        ("'../data:/a'", '"../data" is outside the project directory'),
+        ("'./link:/a'", '"./link" is outside the project directory'),
+        ("{type: bind, source: ./a, target: /a, bind: {create_host_path: false}}", '"./a" does not exist'),
+        ("'data:/a', './data:/b'", '"./data" and "data" would both become the volume "data"; rename one of them'),
+        ("'./site:/a:ro', 'data:/a/cache'", '"/a/cache" does not exist in the read-only directory at "/a"'),
+        ("'./site:/a:ro', './site/index.html:/a/b:ro'", '"/a/b" cannot be inside "/a", which is mounted read-only'),
+        ("'data:/rmctl'", '"/rmctl" is reserved'),
+        ("'data:/tmp'", '"/tmp" is already mounted at compose.yaml:4'),
+        ("{type: npipe, source: a, target: /a}", '"npipe" is not supported'),
+    ],
+)
+def test_a_mount_that_cannot_work_is_an_error(shop: Shop, mounts: str, expected: str) -> None:
+    shop.write("site/index.html")
+    (shop.directory / "link").symlink_to("..")
+    (finding,) = shop.service(f"volumes: [{mounts}]\ntmpfs: /tmp", "volumes: {data: }").findings
+    assert (finding.is_error, finding.message[: len(expected)]) == (True, expected)
+
+
+def test_volumes_with_the_same_engine_name_are_one_volume(shop: Shop) -> None:
+    conversion = shop.service("volumes: ['a:/a', 'b:/b']", "volumes: {a: {name: old}, b: {name: old}}")
+    assert fields(conversion) == {"container": {"volumes": {"/a": "a", "/b": "a"}}}
+    assert [finding.path for finding in conversion.findings] == [("volumes", "a", "name"), ("volumes", "b", "name")]
+
+
+def test_nested_local_paths_draw_a_warning(shop: Shop) -> None:
+    assert findings(shop.service("volumes: ['./a:/a', './a/b:/b']"))[-1] == (
+        'warning 4 services.web.volumes: "./a/b" is a separate volume, so its files do not appear in "./a"'
+    )
