@@ -21,7 +21,7 @@ from rmctl.resources.records.progress import QUEUED
 def held_claims(builder: DecisionBuilder) -> list[Claim]:
     """Return the claims of the nominations that the job must respect.
 
-    A job that is restarting keeps its place, and so does a job whose co-located group has already started.
+    A job that is restarting bypasses them, and so does a job whose co-located group has already started.
     """
     turn, view, spec = builder.view.turn, builder.view, builder.job.spec
     if turn is None or not turn.ahead:

@@ -273,7 +273,7 @@ def test_a_plan_shows_no_member_as_placed_unless_all_fit(fleet: ElasticFleet) ->
     bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
     with fleet.store.read() as tx:
         previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
-    assert [one.answer for one in previews] == ["unschedulable"] * 4
+    assert [member.answer for member in previews] == ["unschedulable"] * 4
 
 
 @pytest.mark.parametrize(("max_nodes", "launched"), [(1, 0), (2, 2)])

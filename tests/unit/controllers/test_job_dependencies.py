@@ -223,7 +223,7 @@ def test_a_plan_lets_a_job_reuse_the_capacity_of_its_dependencies(fleet: Elastic
     bundle, view = fleet.get("bundle/p"), fleet.manager.fleet
     with fleet.store.read() as tx:
         previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
-    assert [(one.node, one.waits_for) for one in previews] == [
+    assert [(job.node, job.waits_for) for job in previews] == [
         ("n1", "b to complete"),
         ("n1", "a to complete"),
         ("n1", ""),

@@ -34,7 +34,7 @@ def begin(tx: Tx, digest: str, data: bytes = b"\0\xff\n") -> str:
 
 
 def upload(store: Store, *digests: str) -> None:
-    assert store.write(lambda tx: all(blobs.finish_upload(tx, begin(tx, one), "default", one) for one in digests))
+    assert store.write(lambda tx: all(blobs.finish_upload(tx, begin(tx, blob), "default", blob) for blob in digests))
 
 
 def content(store: Store, digest: str, project: str = "default") -> bytes | None:
@@ -61,7 +61,10 @@ def bundle_with(digest: str) -> dict[str, object]:
 def test_a_blob_is_visible_in_its_project_once_the_first_upload_finishes(store: Store) -> None:
     first, second = store.write(lambda tx: (begin(tx, A), begin(tx, A, b"other")))
     assert (content(store, A), store.write(blobs.total_bytes)) == (None, 8)
-    assert store.write(lambda tx: [blobs.finish_upload(tx, one, "default", A) for one in (first, second)]) == [True] * 2
+    assert (
+        store.write(lambda tx: [blobs.finish_upload(tx, upload, "default", A) for upload in (first, second)])
+        == [True] * 2
+    )
     assert (content(store, A), content(store, A, "other"), store.write(blobs.total_bytes)) == (b"\0\xff\n", None, 3)
     assert collect(store) == ([A], 3)
 
