@@ -68,7 +68,7 @@ class QueueLaws(Laws):
         return sorted(members, key=lambda member: member.spec.rank)
 
     def _comes_from_queue(self, members: list[Job]) -> bool:
-        """Return False for a restart or a move, which bypasses the queue. An array's further slots come from the queue."""
+        """Return False for a restart or a move. An array's further slots do come from the queue."""
         return members[0].is_queued and self._restarting.isdisjoint(member.uid for member in members)
 
     def _problems(self, job: Job, claim: Allocation, others: list[Allocation], policy: QueuePolicy) -> Iterator[str]:
