@@ -58,6 +58,8 @@ class Container:
     """The required image digest, used as long as the registry still has it."""
     entrypoint: tuple[str, ...] = ()
     options: ContainerOptions = field(default_factory=ContainerOptions)
+    bundle_volumes: Mapping[str, str] = field(default_factory=dict)
+    """The IDs of the named volumes that belong to the job's replica, by name."""
     loopback_ports: tuple[str, ...] = ()
 
     def address_of(self, port: str, node_address: str) -> str:
@@ -242,6 +244,7 @@ def from_wire(start: wire.Start) -> StartRequest:
             start.container.image_digest,
             tuple(start.container.entrypoint),
             options_from_wire(start.container.options),
+            dict(start.container.bundle_volumes),
             tuple(start.container.loopback_ports),
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
@@ -329,6 +332,8 @@ def _validate(request: StartRequest) -> None:
         raise InvalidSpec("container.image_digest: expected a digest such as sha256:…")
     if any(set(path + split_mode(source)[0]) & {"\0", ":"} for path, source in request.container.volumes.items()):
         raise InvalidSpec("container.volumes: must not contain a colon or a null character")
+    if not all(SAFE_ID.fullmatch(name) and volume_id for name, volume_id in request.container.bundle_volumes.items()):
+        raise InvalidSpec("container.bundle_volumes: expected volume names, each with an ID")
     if min(request.capacity_milli, request.cores, request.memory_mib, request.attempt) < 0:
         raise InvalidSpec("resource requests and the attempt number must not be negative")
     if not _is_valid_duration(request.stop_grace_seconds):

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.instance_description import GPU, planned_shape
 from rmctl.controllers.instance_types import is_declared
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
@@ -31,7 +32,7 @@ from rmctl.placement import (
 from rmctl.placement.request import ANY_VALUE, SparePreference
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
@@ -54,6 +55,13 @@ class SiblingSpec(NamedTuple):
 
     ref: Ref
     spec: JobSpec
+    has_completed: bool = False
+    """Whether the job has completed its current spec, and so needs no capacity."""
+
+    @classmethod
+    def of(cls, job: Job) -> SiblingSpec:
+        has_completed = job.status.phase == "completed" and job.status.run_fingerprint == run_fingerprint(job.spec)
+        return cls(job.ref, job.spec, has_completed)
 
     @property
     def owner(self) -> str:
@@ -91,9 +99,10 @@ def request_for(
     replica = [sibling for sibling in siblings if sibling.spec.role == spec.role]
     group = [sibling for sibling in replica if sibling.spec.job_name in spec.co_locate_with]
     first = not any(fleet.nodes_of(sibling.owner) for sibling in group)
+    unplaced = [sibling for sibling in group if not sibling.has_completed] if first else []
     amounts = amounts_of(spec)
     group_amounts = amounts
-    for sibling in group if first else ():
+    for sibling in unplaced:
         group_amounts = group_amounts.plus(amounts_of(sibling.spec))
     capabilities = [
         name
@@ -110,12 +119,13 @@ def request_for(
         amounts=amounts,
         room=group_amounts,
         pin=pin
+        or spec.data_node
         or next(
             (job_spec.node for job_spec in (spec, *(member.spec for member in group)) if job_spec.node is not None),
             None,
         ),
         ports=spec.requirements.host_ports,
-        group_ports=tuple(port for member in group for port in member.spec.requirements.host_ports) if first else (),
+        group_ports=tuple(port for member in unplaced for port in member.spec.requirements.host_ports),
         labels=capability_labels(tuple(dict.fromkeys(capabilities)))
         | _agent_labels(spec, *(member.spec for member in group)),
         excluded=dict(excluded or {}),
@@ -132,7 +142,7 @@ def request_for(
         override_reservation=spec.override_reservation,
         spare=_spare(spec, ever_ran=ever_ran),
         devices=asks_of(spec),
-        group_devices=tuple(ask for member in group for ask in asks_of(member.spec)) if first else (),
+        group_devices=tuple(ask for member in unplaced for ask in asks_of(member.spec)),
         start=now,
         end=None if now is None else estimated_end(spec, now),
         service=spec.node_service,

@@ -173,8 +173,9 @@ class Runner:
         if not self._volumes or engine.is_podman():
             return
         binds = (bind.split(":") for bind in self._settings["HostConfig"]["Binds"])
+        writable = [path for source, path, *mode in binds if source in self._volumes and mode != ["ro"]]
         try:
-            chown_empty_volumes(engine, self._name, [path for source, path, *_ in binds if source in self._volumes])
+            chown_empty_volumes(engine, self._name, writable)
         except EngineUnreachable:
             raise
         except EngineError as error:  # the job may not need to write there

@@ -11,6 +11,7 @@ from pathlib import Path
 from rmctl.agent.container_options import ContainerOptions
 from rmctl.agent.containers.addresses import Endpoint, mac_address_of
 from rmctl.agent.containers.runner import LOG_BYTES, MIB
+from rmctl.agent.jobs.bundle_volumes import bundle_volumes_of
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
@@ -66,7 +67,10 @@ def runner_input(
             "reason": str(own.reason),
             "exited": str(own.path / SELF_CONTAINED),
             "secrets": [env[name] for name in request.referenced_secrets],
-            "volumes": {volume_name(request, name): labels for name in named_volumes(request)},
+            "volumes": {
+                **{volume_name(request, name): labels for name in named_volumes(request)},
+                **{volume.engine_name: {OWNER: owner} for volume in bundle_volumes_of(request).values()},
+            },
             "container": {
                 **settings_of(request, env, binds, address, cpu_list, endpoint),
                 "Image": image,
@@ -77,12 +81,15 @@ def runner_input(
 
 
 def named_volumes(request: StartRequest) -> list[str]:
-    return [source for source in request.container.volumes.values() if not source.startswith("/")]
+    """Return the names of the volumes that belong to the job, and are removed with it."""
+    sources = (split_mode(source)[0] for source in request.container.volumes.values())
+    return [name for name in sources if not name.startswith("/") and name not in request.container.bundle_volumes]
 
 
 def volume_name(request: StartRequest, name: str) -> str:
     """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
-    return f"{request.directory_name}.{name}"
+    shared = bundle_volumes_of(request).get(name)
+    return f"{request.directory_name}.{name}" if shared is None else shared.engine_name
 
 
 def settings_of(
@@ -210,10 +217,8 @@ def _relabelled(bind: str) -> str:
 
 
 def _bind(request: StartRequest, path: str, source: str) -> str:
-    if not source.startswith("/"):
-        return f"{volume_name(request, source)}:{path}"
-    directory, mode = split_mode(source)
-    return f"{directory}:{path}{mode}"
+    name, mode = split_mode(source)
+    return f"{name if name.startswith('/') else volume_name(request, name)}:{path}{mode}"
 
 
 def _container_port(request: StartRequest, port: str) -> str:

@@ -23,6 +23,7 @@ from rmctl.agent.hardware.cpus import list_allowed_cpus
 from rmctl.agent.jobs import admission, containers, directories, environment, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
+from rmctl.agent.jobs.bundle_volumes import BundleVolume, BundleVolumes
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
@@ -112,6 +113,7 @@ class Supervisor:
         self._files = InstanceFiles(data, self._jobs, address, images)
         self.blobs = self._files.blobs
         self.job_data = JobData(data, images)
+        self.volumes = BundleVolumes(data, images, self._list_running)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
         self._agent_env = dict(os.environ)
@@ -164,6 +166,7 @@ class Supervisor:
     async def adopt(self) -> None:
         """Adopt a previous agent's instances, and report those that have exited in the meantime."""
         self._instances.mkdir(mode=0o700, parents=True, exist_ok=True)
+        await to_thread.run_sync(self.volumes.load)
         paths = sorted(self._instances.iterdir())
         await to_thread.run_sync(remove_sockets, self._data, [path.name for path in paths])
         await to_thread.run_sync(kill_leftover_probes, [path.name for path in paths])
@@ -301,6 +304,7 @@ class Supervisor:
         """Launch once the job directory is not being written or removed. Slots then launch concurrently."""
         async with self._directory_lock(instance.request.directory_name):
             await self.job_data.prepare(instance.request)
+            await self.volumes.prepare(instance.request)
             if not instance.request.slot:
                 return await self._launch(instance, prepared)
         return await self._launch(instance, prepared)
@@ -381,11 +385,15 @@ class Supervisor:
             names.update(self.job_data.list_names())
         return [(*job_of(name), uid) for name in sorted(names) for uid in sorted(self._table.owners(name)) or [""]]
 
-    async def forget(self, project: str, job: str, uid: str) -> Applied | Deferred:
+    async def forget(self, project: str, job: str, uid: str, volume: str = "") -> Applied | Deferred:
         """Remove a deleted job's data once its instances have exited, unless a newer job is already using it.
 
         The instances are removed last, because they identify the data as belonging to the deleted job.
+        With `volume`, remove that bundle volume instead: `job` is then its replica, and `uid` its ID.
         """
+        if volume:
+            problem = await self.volumes.remove(BundleVolume(project, job, volume, uid))
+            return Deferred(f'cannot remove the volume "{volume}": {problem}', RETRY_SECONDS) if problem else Applied()
         name = directory_name(project or "default", job)
         deleted = [
             instance
@@ -441,6 +449,7 @@ class Supervisor:
         for instance in self.instances():
             if instance.owner in lost:
                 await instance.disown()
+        await self.volumes.disown(lost)
 
     async def acknowledge_exits(self, instance_ids: Iterable[str]) -> None:
         """Record that the server has stored these instances' exits."""

@@ -178,7 +178,9 @@ class CommandExecutor:
                 return Applied()
             case "forget":
                 directory = command.forget.folder
-                return await self._supervisor.forget(directory.project, directory.job, directory.job_uid)
+                return await self._supervisor.forget(
+                    directory.project, directory.job, directory.job_uid, directory.volume
+                )
             case other:
                 return _unsupported(other or "(unknown type)")
 

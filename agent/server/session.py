@@ -211,7 +211,12 @@ class Session:
     def _forget(self, gone: Iterable[wire.JobFolder]) -> None:
         for directory in gone:
             self._work.start_soon(
-                supervised, self._parts.supervisor.forget, directory.project, directory.job, directory.job_uid
+                supervised,
+                self._parts.supervisor.forget,
+                directory.project,
+                directory.job,
+                directory.job_uid,
+                directory.volume,
             )
 
     async def _stop_orphans(self, instances: frozenset[str]) -> None:
@@ -262,7 +267,13 @@ class Session:
 
 def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:
     directories = supervisor.list_job_directories()
-    return [wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in directories]
+    return [
+        *(wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in directories),
+        *(
+            wire.JobFolder(project=volume.project, job=volume.replica, job_uid=volume.id, volume=volume.name)
+            for volume in supervisor.volumes.list_all()
+        ),
+    ]
 
 
 def until_heartbeat(interval: float, now: float) -> float:

@@ -11,6 +11,7 @@ from rmctl.api.agents.instances import Ownership, enqueue_job, ownership_of, put
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
+from rmctl.api.agents.volumes import is_deleted
 from rmctl.controllers.fleet import restart_audit
 from rmctl.controllers.instance_description import permission_labels
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
@@ -135,7 +136,9 @@ def accept_hello(
     held = pauses.find_hold(tx) is not None
     if epoch.number:
         restart_audit.record_leftovers(
-            tx, hello.node, [(directory.project, directory.job) for directory in stale_directories]
+            tx,
+            hello.node,
+            [(directory.project, directory.job) for directory in stale_directories if not directory.volume],
         )
     return Welcomed(
         fence_seconds=limits.fence_seconds,
@@ -271,10 +274,17 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
 def _partition_directories(
     tx: Tx, directories: Iterable[JobDirectory], claims: Iterable[JobAllocation]
 ) -> tuple[tuple[str, ...], tuple[JobDirectory, ...]]:
-    """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs."""
+    """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs.
+
+    Bundle volumes that have been deleted are included in the latter.
+    """
     existing_jobs, stale = [], []
     uids_on_node = {(claim.project, claim.job): claim.uid for claim in claims}
     for directory in directories:
+        if directory.volume:
+            if is_deleted(tx, directory):
+                stale.append(directory)
+            continue
         uid = uids_on_node.get((directory.project, directory.job)) or resource_rows.find_uid(
             tx, Ref("job", directory.job, directory.project)
         )

@@ -64,11 +64,15 @@ class Malformed(Exception):
 
 @dataclass(frozen=True)
 class JobDirectory:
-    """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it."""
+    """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it.
+
+    With `volume`, it is that bundle volume of a replica (BUNDLE.ROLE) instead, and `uid` is the volume's ID.
+    """
 
     project: str
     job: str
     uid: str = ""
+    volume: str = ""
 
 
 @dataclass(frozen=True)
@@ -154,13 +158,15 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
 
 def directories_from_wire(directories: Sequence[wire.JobFolder]) -> tuple[JobDirectory, ...]:
     return tuple(
-        JobDirectory(directory.project, directory.job, directory.job_uid) for directory in directories[:MAX_INSTANCES]
+        JobDirectory(directory.project, directory.job, directory.job_uid, directory.volume)
+        for directory in directories[:MAX_INSTANCES]
     )
 
 
 def directories_to_wire(directories: Iterable[JobDirectory]) -> list[wire.JobFolder]:
     return [
-        wire.JobFolder(project=directory.project, job=directory.job, job_uid=directory.uid) for directory in directories
+        wire.JobFolder(project=directory.project, job=directory.job, job_uid=directory.uid, volume=directory.volume)
+        for directory in directories
     ]
 
 
@@ -279,8 +285,8 @@ def command_to_wire(command: Command) -> wire.Command:
             message.stop.instance_id = instance
             if grace is not None:
                 message.stop.grace_seconds = grace
-        case ForgetJob(project=project, job=job, job_uid=uid):
-            message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid))
+        case ForgetJob(project=project, job=job, job_uid=uid, volume=volume):
+            message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid, volume=volume))
         case ExecJob():
             message.exec.instance_id = command.instance
             message.exec.argv.extend(command.argv)
@@ -411,6 +417,7 @@ def _container(command: StartJob) -> wire.Container:
         user=container.user or "",
         entrypoint=container.entrypoint or (),
         volumes=container.volumes,
+        bundle_volumes=spec.volume_ids,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         loopback_ports=spec.requirements.loopback_ports,
         login=command.login,

@@ -14,9 +14,11 @@ from rmctl.api.agents import slots
 from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
 from rmctl.api.agents.instances import check_ownership, ownership_of, put_newer
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
+from rmctl.api.agents.volumes import list_deleted_volumes
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
@@ -68,7 +70,7 @@ class AgentFacts:
     """Stores what agents report, and enqueues the affected jobs and nodes.
 
     The gRPC service calls it from worker threads. Every method blocks until its write is durable, so an acknowledged
-    report survives a crash. `forget` is called for each node that still has a deleted job's directory.
+    report survives a crash. `forget` is called for each node that still has a deleted directory or volume.
     """
 
     def __init__(
@@ -199,10 +201,16 @@ class AgentFacts:
         for written in notifications_of(notifications, ResourceWritten):
             if isinstance(written.resource, Node):
                 self._track_unresponsive(written.resource)
+            elif isinstance(written.before, Bundle) and isinstance(written.resource, Bundle):
+                for node, volume in list_deleted_volumes(written.before, written.resource):
+                    self._forget(node, volume)
         for deleted in notifications_of(notifications, ResourceDeleted):
             ref = deleted.resource.ref
             for node in self._job_directories.remove(deleted.resource.uid):
                 self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
+            if isinstance(deleted.resource, Bundle):
+                for node, volume in list_deleted_volumes(deleted.resource, None):
+                    self._forget(node, volume)
 
     def _track_unresponsive(self, node: Resource[Any, Any]) -> None:
         if node.status.phase in UNRESPONSIVE_PHASES:

@@ -123,7 +123,8 @@ def follow_servers(
 
 def forget_command(directory: JobDirectory) -> ForgetJob:
     """Build a Forget command. Its ID depends only on the job, so the agent executes it once even if it is resent."""
-    return ForgetJob(f"{directory.uid}:forget", directory.uid, directory.project, directory.job, directory.uid)
+    uid = directory.uid
+    return ForgetJob(f"{uid}:forget", uid, directory.project, directory.job, uid, directory.volume)
 
 
 class AgentService:

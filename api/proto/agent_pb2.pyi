@@ -292,21 +292,25 @@ class JobFolder(_message.Message):
     PROJECT_FIELD_NUMBER: _builtins.int
     JOB_FIELD_NUMBER: _builtins.int
     JOB_UID_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
     job_uid: _builtins.str
     """Empty if the agent does not know it."""
+    volume: _builtins.str
+    """Set for a bundle volume instead of a job's directory. `job` is then BUNDLE.ROLE, and `job_uid` is the volume's ID."""
     def __init__(
         self,
         *,
         project: _builtins.str = ...,
         job: _builtins.str = ...,
         job_uid: _builtins.str = ...,
+        volume: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "job_uid", b"job_uid", "project", b"project"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "job_uid", b"job_uid", "project", b"project", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1642,6 +1646,26 @@ class Container(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class BundleVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NETWORK_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
@@ -1651,6 +1675,7 @@ class Container(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     ENTRYPOINT_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    BUNDLE_VOLUMES_FIELD_NUMBER: _builtins.int
     LOOPBACK_PORTS_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host. Empty selects the engine's default."""
@@ -1665,7 +1690,7 @@ class Container(_message.Message):
     @_builtins.property
     def volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps a container path to a volume name, or to the absolute path of a directory that the agent shares.
-        A directory with the suffix `:ro` is mounted read-only.
+        The suffix `:ro` makes a mount read-only. On a volume, it requires the driver `container-options`.
         """
 
     @_builtins.property
@@ -1678,6 +1703,12 @@ class Container(_message.Message):
 
     @_builtins.property
     def options(self) -> Global___ContainerOptions: ...
+    @_builtins.property
+    def bundle_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Maps each name in `volumes` that belongs to the job's replica to the volume's ID. The agent first deletes a volume
+        of that name with another ID. Requires the driver `container-options`.
+        """
+
     @_builtins.property
     def loopback_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The entries of `ports` to publish on 127.0.0.1 instead of the node's address. Requires `container-options`."""
@@ -1694,11 +1725,12 @@ class Container(_message.Message):
         image_digest: _builtins.str = ...,
         entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         options: Global___ContainerOptions | None = ...,
+        bundle_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         loopback_ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "loopback_ports", b"loopback_ports", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "loopback_ports", b"loopback_ports", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,6 +68,8 @@ def interrupted_lines(item: dict[str, Any]) -> Iterator[str]:
     if item.get("deletes"):
         yield safe(f"deletes: {', '.join(str(job.get('job')) for job in item['deletes'])}")
     removed = (*(item.get("ends") or ()), *(item.get("deletes") or ()))
-    volumes = [f"{name} of {job.get('job')}" for job in removed for name in job.get("volumes") or ()]
+    shared = (volume for volume in item.get("deletesVolumes") or () if volume.get("replica"))
+    volumes = [f"{volume.get('name')} of {volume['replica']}" for volume in shared]
+    volumes += [f"{name} of {job.get('job')}" for job in removed for name in job.get("volumes") or ()]
     if volumes:
         yield safe(f"deletes volumes: {', '.join(volumes)}")

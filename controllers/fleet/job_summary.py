@@ -29,6 +29,8 @@ class JobSummary(NamedTuple):
     peers: dict[str, str]
     ready_at: float | None
     kept: bool
+    data_node: str | None
+    shares_replica: bool
     ever_ran: bool
     owes_restart: bool
     consecutive_failures: int

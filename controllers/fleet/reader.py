@@ -80,9 +80,9 @@ class FleetReader(Reader):
         """Return the latest attempts of an array's first `limit` tasks in this state."""
         return tasks.list_latest(self._tx, uid, state=state, limit=limit)
 
-    def jobs_with_volumes_on(self, node: str) -> Sequence[Job]:
-        """Return the jobs that have volumes on the node, including stopped jobs. This scans all jobs."""
-        return volumes.list_jobs_on(self._tx, node)
+    def volume_owners_on(self, node: str) -> Sequence[volumes.VolumeOwner]:
+        """Return the jobs and bundles that have volumes on the node, even if stopped. This scans all of them."""
+        return volumes.list_owners_on(self._tx, node)
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)

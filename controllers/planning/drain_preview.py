@@ -22,7 +22,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx
 
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
@@ -118,9 +118,9 @@ def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetRe
     """
     node = terms.node
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
-        for job in reader.jobs_with_volumes_on(node.name):
-            if job.ref not in owners:
-                lost = f"terminating {node.name} deletes the volumes of {job_display_name(job.name)}"
+        for owner in reader.volume_owners_on(node.name):
+            if owner.ref not in owners:
+                lost = f"terminating {node.name} deletes the volumes of {owner.display_name}"
                 yield f"{lost}; use --keep-node to keep the instance"
 
 

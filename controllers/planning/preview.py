@@ -122,9 +122,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         for allocation in reader.allocations(uid=job.uid):
             view.drop_claim(allocation.id)
         specs = [
-            SiblingSpec(other.ref, other.spec)
-            for other in reader.bundle_jobs(job.spec.bundle, job.project)
-            if other.uid != job.uid
+            SiblingSpec.of(other) for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid
         ]
         siblings = tuple(Sibling(sibling.ref, sibling) for sibling in specs)
         request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
@@ -254,7 +252,23 @@ def _preview_job(
 
 def _siblings(bundle: Bundle, desired: ExpectedJob, change: BundleChange) -> list[SiblingSpec]:
     others = (other for other in change.expected if other.key != desired.key)
-    return [SiblingSpec(Ref("job", other.key.wire, bundle.project), other.spec) for other in others]
+    completed = {name for name, job in change.jobs.items() if job.status.phase == "completed"}
+    return [
+        SiblingSpec(
+            Ref("job", other.key.wire, bundle.project),
+            other.spec,
+            has_completed=other.key.wire in completed and not change.restarts(other),
+        )
+        for other in others
+    ]
+
+
+def _data_node(desired: ExpectedJob, change: BundleChange) -> str | None:
+    """Return the node that holds the job's data, or that of the replica which it shares or would join."""
+    job = change.jobs.get(desired.key.wire)
+    replica = (other.spec for other in change.jobs.values() if other.spec.role == desired.spec.role)
+    bound = (spec.data_node for spec in replica if desired.spec.shares_replica)
+    return next(filter(None, (job and job.status.data_node, *bound)), None)
 
 
 def _placed(
@@ -279,8 +293,7 @@ def _placed(
     allocated = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
     if job is not None and changed:
         release(reader, job, view)
-    data_node = None if job is None else job.status.data_node
-    request = request_for(ref, desired.spec, others, view, now=reader.now, pin=data_node)
+    request = request_for(ref, desired.spec, others, view, now=reader.now, pin=_data_node(desired, change))
     trace_text = ""
     if traced:  # ignore the job's current allocations
         with view.without(allocated) as reduced_view:

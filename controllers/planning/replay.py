@@ -80,7 +80,7 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         view.drop_claim(name)
     other_jobs = [_job(ref, other) for ref, other in jobs.items() if ref != record.ref]
     siblings = tuple(
-        Sibling(sibling.ref, SiblingSpec(sibling.ref, sibling.spec))
+        Sibling(sibling.ref, SiblingSpec.of(sibling))
         for sibling in other_jobs
         if sibling.spec.bundle == job.spec.bundle and sibling.project == job.project and not job.spec.node_service
     )

@@ -179,13 +179,14 @@ class StopJob:
 
 @dataclass(frozen=True)
 class ForgetJob:
-    """Remove a deleted job's directory from the node."""
+    """Remove a deleted job's directory from the node, or with `volume`, a deleted bundle volume."""
 
     effect: str
     fingerprint: str
     project: str
     job: str
     job_uid: str
+    volume: str = ""
 
 
 @dataclass(frozen=True)

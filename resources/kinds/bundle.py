@@ -11,6 +11,7 @@ from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, REFUSED_FIELDS, JobEntry, VolumeNames
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
+from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
 from rmctl.resources.records.image_pin import ImagePin
@@ -209,6 +210,8 @@ class BundleStatus(Status):
     """The jobs that have not received the current spec yet, as BUNDLE/ROLE/JOB."""
     images: tuple[ImagePin, ...] = ()
     """The resolved image digest for each entry that refers to its image by tag, except cron jobs."""
+    data: dict[Text, ReplicaData] = Field(default_factory=dict)
+    """The bundle volumes of each replica and the node that it is bound to, by role."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of each template that this status is based on, by name."""
     broken: Broken | None = None

@@ -175,7 +175,7 @@ class JobSpec(Work, Spec):
         """Whether the job stores data that ties it to its node: a volume, or a directory under `network: private`."""
         container = self.container
         return container is not None and (
-            container.has_named_volumes or (self.network is not None and container.has_writable_directory)
+            container.has_named_volumes or (self.network is not None and bool(container.writable_directories))
         )
 
     @property
@@ -741,7 +741,7 @@ class Job(Resource[JobSpec, JobStatus]):
         A job is pinned to that node only once it has become ready, but an instance may write data before then.
         """
         status = self.status
-        if self.spec.container is None or not self.spec.container.has_named_volumes:
+        if not self.spec.keeps_data:
             return None
         return self.data_node or status.node or (None if status.last_exit is None else status.last_exit.node)
 

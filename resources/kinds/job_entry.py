@@ -379,8 +379,13 @@ class Container(Frozen):
         return any(not source.startswith("/") and split_mode(source)[1] for source in self.volumes.values())
 
     @property
-    def has_writable_directory(self) -> bool:
-        return any(source.startswith("/") and not split_mode(source)[1] for source in self.volumes.values())
+    def writable_directories(self) -> tuple[str, ...]:
+        return tuple(source for source in self.volumes.values() if source.startswith("/") and not split_mode(source)[1])
+
+    @property
+    def data_sources(self) -> tuple[str, ...]:
+        """What to name as the container's data in messages: its named volumes, or else its writable directories."""
+        return self.named_volumes or self.writable_directories
 
 
 class Schedule(Frozen):

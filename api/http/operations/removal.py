@@ -9,7 +9,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages
 from rmctl.api.http.resources import rules, writes
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
-from rmctl.api.http.resources.references import warn_of_lost_volumes
+from rmctl.api.http.resources.volumes import warn_of_lost_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref

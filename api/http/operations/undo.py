@@ -22,7 +22,8 @@ from rmctl.api.http.resources.admission import copy_fleet, preview_admission
 from rmctl.api.http.resources.attached_secrets import with_current_revisions
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.planning import plan_document
-from rmctl.api.http.resources.references import References, warn_of_empty_volumes
+from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources.volumes import warn_of_empty_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import ONE_SHOT_FIELDS, undone_fields

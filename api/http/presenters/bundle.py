@@ -54,6 +54,13 @@ class BundlePresenter(Presenter[Bundle]):
             flags = policy.model_dump(by_alias=True, exclude_unset=True, include={"same_node", "same_az", "same_cloud"})
             rules = joined(policy.pool and f"pool {policy.pool}", *(f"{flag} {value}" for flag, value in flags.items()))
             yield Fact("Backup", rules or "anywhere")
+        if spec.network is not None:
+            yield Fact("Network", spec.network)
+        for role, data in status.data.items():
+            volumes = joined(*data.volumes) or "in its jobs' mounts"
+            place = f"on {data.node}" if data.node else "not created yet"
+            node = Ref("node", data.node) if data.node else None
+            yield Fact("Data" if role == "primary" else "Backup data", f"{volumes}, {place}", node)
         if status.members:
             counts = (f"{count.ready} of {count.wanted} {name} ready" for name, count in status.members.items())
             yield Fact("Members", joined(*counts))

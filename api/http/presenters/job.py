@@ -237,7 +237,7 @@ def _container_facts(job: Job) -> Iterator[Fact]:
         yield Fact("Image", joined(spec.image, (status.image_digest or "")[:SHORT_DIGEST]))
     if spec.image and spec.container is not None and spec.container.volumes:
         volumes = joined(*(f"{source} at {path}" for path, source in spec.container.volumes.items()))
-        yield Fact("Volumes", joined(volumes, status.data_node, separator=" on "))
+        yield Fact("Volumes", joined(volumes, job.data_node, separator=" on "))
 
 
 def _schedule_facts(job: Job) -> Iterator[Fact]:

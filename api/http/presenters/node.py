@@ -15,7 +15,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_number
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
@@ -178,18 +178,18 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
 
 def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     """Explain that an idle instance is retained because it holds volumes. Empty if it is busy or has no volumes."""
-    jobs = () if node.status.idle_since is None else volumes.list_jobs_on(tx, node.name)
-    if not jobs:
+    owners = () if node.status.idle_since is None else volumes.list_owners_on(tx, node.name)
+    if not owners:
         return ()
+    kinds = " and ".join(dict.fromkeys(f"{owner.ref.kind}s" for owner in owners))
     return (
         "it will be kept, because it may hold the only copy of these volumes:",
         *(
-            f"  {', '.join(dict.fromkeys(job.spec.container.named_volumes))} of job/{job_display_name(job.name)}"
-            + ("" if job.project == "default" else f" in project {job.project}")
-            for job in jobs
-            if job.spec.container is not None
+            f"  {', '.join(owner.volumes)} of {owner.ref.kind}/{owner.display_name}"
+            + ("" if owner.ref.project == "default" else f" in project {owner.ref.project}")
+            for owner in owners
         ),
-        f"to release it and lose the data, delete these jobs or run `rmctl delete node/{node.name}`",
+        f"to release it and lose the data, delete these {kinds} or run `rmctl delete node/{node.name}`",
     )
 
 

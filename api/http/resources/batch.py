@@ -291,6 +291,8 @@ def result_document(written: writes.WriteResult) -> Document:
         result["ends"] = [running.to_document() for running in written.interrupted.ends]
     if written.interrupted.deletes:
         result["deletes"] = [job.to_document() for job in written.interrupted.deletes]
+    if written.interrupted.volumes:
+        result["deletesVolumes"] = [volume.to_document() for volume in written.interrupted.volumes]
     if written.secret is not None:
         result["secret"] = written.secret.to_document()
     if written.changes:

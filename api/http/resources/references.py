@@ -5,17 +5,25 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from rmctl.api.http.resources.volumes import (
+    MAX_NAMED,
+    RUNNING_PHASES,
+    LostVolume,
+    describe_volumes,
+    list_jobs,
+    removed_bundle_volumes,
+    volumes_of_job,
+)
 from rmctl.controllers.admission import Lookups, expected_jobs
 from rmctl.controllers.expansion import interruptions, template_names
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.service_jobs import selects
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_entry import Work
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import JobKey, Ref, display_ref, job_display_name
+from rmctl.resources.names import JobKey, Ref, job_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import Invalid
@@ -28,7 +36,6 @@ from rmctl.store.specs import blobs
 
 EXPERIMENTS = "experiments"
 """The `meta` table key that lists the enabled experiments. The server writes it at startup."""
-RUNNING_PHASES = ("starting", "running")
 
 
 class References:
@@ -106,39 +113,38 @@ class AffectedJob(NamedTuple):
 
     job: str
     node: str
-    volumes: tuple[str, ...] = ()
+    volumes: tuple[LostVolume, ...] = ()
 
     def to_document(self) -> Document:
-        volumes = {"volumes": list(self.volumes)} if self.volumes else {}
+        volumes = {"volumes": [volume.name for volume in self.volumes]} if self.volumes else {}
         return {"job": self.job, "node": self.node, **volumes}
 
 
 class Interrupted(NamedTuple):
-    """The running jobs that a write restarts or stops, and the other jobs that it deletes."""
+    """The running jobs that a write restarts or stops, and the other jobs and the volumes that it deletes."""
 
     restarts: tuple[AffectedJob, ...] = ()
     ends: tuple[AffectedJob, ...] = ()
     deletes: tuple[AffectedJob, ...] = ()
+    bundle_volumes: tuple[LostVolume, ...] = ()
+
+    @property
+    def volumes(self) -> tuple[LostVolume, ...]:
+        """All the volumes that the write deletes."""
+        return (*self.bundle_volumes, *(volume for job in (*self.ends, *self.deletes) for volume in job.volumes))
 
     def warnings(self) -> tuple[str, ...]:
         """Format the affected jobs as warnings, for responses that have no field for them."""
-        with_volumes = [job for job in (*self.ends, *self.deletes) if job.volumes]
         groups = (
             ("restarts", abridged([job.job for job in self.restarts], MAX_NAMED)),
             ("ends", abridged([job.job for job in self.ends], MAX_NAMED)),
             ("deletes", abridged([job.job for job in self.deletes], MAX_NAMED)),
-            ("deletes volumes", _listed_volumes(with_volumes)),
+            ("deletes volumes", describe_volumes(self.volumes)),
         )
         return tuple(f"{action}: {jobs}" for action, jobs in groups if jobs)
 
 
 UNINTERRUPTED = Interrupted()
-MAX_NAMED = 5
-
-
-def _listed_volumes(jobs: Iterable[AffectedJob]) -> str:
-    """Format volumes as a list of entries such as `data of ch-1/primary/db`."""
-    return abridged([f"{name} of {job.job}" for job in jobs for name in job.volumes], MAX_NAMED)
 
 
 def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrupted:
@@ -166,11 +172,11 @@ def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrup
 
 def _jobs_on_deselected_nodes(tx: Tx, service: AnyResource) -> Iterator[AffectedJob]:
     """Yield a node service's jobs on nodes that it no longer selects."""
-    for job in _jobs(tx, service.uid):
+    for job in list_jobs(tx, service.uid):
         node = resources.by_name(tx, Node, job.spec.node or "")
         pool = resources.by_name(tx, Pool, job.spec.pool)
         if node and not selects(service.spec, node, pool):
-            yield AffectedJob(job_display_name(job.name), node.name, _volumes(job))
+            yield AffectedJob(job_display_name(job.name), node.name, volumes_of_job(job))
 
 
 def stopped_jobs(tx: Tx, written: AnyResource) -> tuple[str, ...]:
@@ -188,7 +194,7 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
         return UNINTERRUPTED
     jobs = {
         JobKey(job.spec.bundle, job.spec.role, job.spec.job_name): job
-        for job in _jobs(tx, bundle.uid)
+        for job in list_jobs(tx, bundle.uid)
         if not job.deleting
     }
     running = {key: job for key, job in jobs.items() if job.status.phase in RUNNING_PHASES}
@@ -201,63 +207,13 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
 
     def affected(keys: Iterable[JobKey]) -> tuple[AffectedJob, ...]:
         return tuple(
-            AffectedJob(key.display_name, jobs[key].status.node or "", () if key in retained else _volumes(jobs[key]))
+            AffectedJob(
+                key.display_name, jobs[key].status.node or "", () if key in retained else volumes_of_job(jobs[key])
+            )
             for key in keys
         )
 
     deleted = [key for key in jobs if key not in retained and key not in running]
-    return Interrupted(affected((*interrupted.restarts, *dependents)), affected(interrupted.ends), affected(deleted))
-
-
-def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
-    """Return a warning if deleting the resource also deletes its jobs' volumes."""
-    volumes = _listed_volumes(
-        AffectedJob(job_display_name(job.name), "", _volumes(job)) for job in _jobs(tx, deleted.uid)
-    )
-    if not volumes:
-        return ()
-    stop = f"; to keep them, use `rmctl stop {deleted.name} --now` instead" if deleted.ref.kind == "bundle" else ""
-    return (f"{display_ref(*deleted.ref[:2])}: its volumes will also be deleted: {volumes}{stop}",)
-
-
-def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
-    """Warn that a restored bundle's volumes will be empty, including those of jobs that are still stopping."""
-    if restored.ref.kind != "bundle":
-        return ()
-    retained = {job.name for job in _jobs(tx, restored.uid) if not job.deleting}
-    recreated = [job for job in expected_jobs(restored.ref, restored.spec, lookups) if job.key.wire not in retained]
-    volumes = _listed_volumes(AffectedJob(job.key.display_name, "", _named_volumes(job.spec)) for job in recreated)
-    return (f"will start with empty volumes: {volumes}",) if volumes else ()
-
-
-def warn_of_unshared_volumes(spec: Spec, before: Spec | None) -> list[str]:
-    """Warn when several jobs start using the same volume name. Unlike in a Compose file, they do not share data."""
-    known = _volume_users(before)
-    return [
-        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share files, mount a host directory"
-        for name, jobs in _volume_users(spec).items()
-        if len(jobs) > 1 and not set(jobs) <= set(known.get(name, ()))
-    ]
-
-
-def _volume_users(spec: Spec | None) -> dict[str, list[str]]:
-    users: dict[str, list[str]] = {}
-    for entry in spec.jobs if isinstance(spec, BundleSpec) else ():
-        for name in _named_volumes(entry):
-            users.setdefault(name, []).append(entry.job_name)
-    return users
-
-
-def _jobs(tx: Tx, owner: str) -> Iterator[Job]:
-    return (job for job in resources.children(tx, owner) if isinstance(job, Job))
-
-
-def _volumes(job: Job) -> tuple[str, ...]:
-    """Return the names of a job's volumes, or nothing if the job has never run."""
-    status = job.status
-    has_run = status.ever_ran or status.data_node is not None or status.phase in RUNNING_PHASES
-    return _named_volumes(job.spec) if has_run else ()
-
-
-def _named_volumes(spec: Work) -> tuple[str, ...]:
-    return () if spec.container is None else tuple(dict.fromkeys(spec.container.named_volumes))
+    volumes = removed_bundle_volumes(bundle, jobs.values(), bundle.spec) if isinstance(bundle, Bundle) else ()
+    restarted = affected((*interrupted.restarts, *dependents))
+    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), tuple(volumes))

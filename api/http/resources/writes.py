@@ -30,9 +30,8 @@ from rmctl.api.http.resources.references import (
     References,
     interrupted_jobs,
     stopped_jobs,
-    warn_of_lost_volumes,
-    warn_of_unshared_volumes,
 )
+from rmctl.api.http.resources.volumes import warn_of_lost_volumes, warn_of_volume_owners
 from rmctl.api.http.services import Caller
 from rmctl.controllers import admission
 from rmctl.controllers.admission import Lookups
@@ -377,7 +376,7 @@ def _check_spec(
         warnings += admission.check(ref, parsed, lookups)
     except Invalid as error:
         return _ValidatedSpec(spec, errors=[*errors, *error.errors])
-    return _ValidatedSpec(spec, parsed, status, errors, [*warnings, *warn_of_unshared_volumes(parsed, before)])
+    return _ValidatedSpec(spec, parsed, status, errors, [*warnings, *warn_of_volume_owners(parsed, before)])
 
 
 def _propose_status(ref: Ref, spec: Document) -> Status | None:

@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
 from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, desired_document, held_document, texts_of
 from rmctl.controllers.kinds.bundle.members import member_counts
+from rmctl.controllers.kinds.bundle.replica_data import plan_data, released_nodes, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
@@ -48,7 +49,8 @@ class BundleController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
         assert isinstance(decision.status, BundleStatus)
-        return changed(decision, enqueue=templates_to_enqueue(resource, decision.status, view.used_templates))
+        templates = templates_to_enqueue(resource, decision.status, view.used_templates)
+        return changed(decision, enqueue=(*decision.enqueue, *templates))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -69,10 +71,11 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     current_document = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: current_document(jobs[name]) for name in plan.held}
     addressing = with_addresses(expected, documents, plan.held, jobs, view.peers, current_document)
-    children = changes(bundle, expected, addressing.documents, jobs)
+    data = plan_data(bundle, expected, view, now)
+    children = changes(bundle, expected, with_replica_data(addressing.documents, data), jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
     held = tuple(sorted(map(job_display_name, plan.held | addressing.held)))
-    status = status.model_copy(update={"uses": addressing.uses, "images": images, "held": held})
+    status = status.model_copy(update={"uses": addressing.uses, "images": images, "held": held, "data": data.replicas})
     if not children and not view.is_awaited:
         status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
     next_check = earliest((plan.next_check, now + AWAITED_RECHECK_SECONDS if view.is_awaited else None))
@@ -82,7 +85,8 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         finalizers=_with_finalizer(bundle.finalizers),
         children=children,
         texts=texts_of(children, expected),
-        events=_events(bundle, status, children),
+        events=(*_events(bundle, status, children), *data.events),
+        enqueue=(*data.enqueue, *released_nodes(bundle.status.data, data.replicas)),
         requeue_after=requeue_after,
     )
 
@@ -125,6 +129,7 @@ def _status(
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
         images=bundle.status.images,
+        data=bundle.status.data,
         templates={template.name: template.generation for template in view.used_templates},
         broken=None if broken is None else broken.status,
     )
@@ -141,13 +146,14 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         state="deleting",
         replica_count=bundle.spec.replica_count,
         jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),
+        data=bundle.status.data,
     )
     children = tuple(Delete(job.ref) for job in view.jobs if not job.deleting)
     if remaining:
         return Decision(status, children=children)
     finalizers = tuple(name for name in bundle.finalizers if name != JOBS_FINALIZER)
     events = (Event("BundleDeleted", "bundle deleted"),) if JOBS_FINALIZER in bundle.finalizers else ()
-    return Decision(status, finalizers=finalizers, events=events)
+    return Decision(status, finalizers=finalizers, events=events, enqueue=released_nodes(bundle.status.data, {}))
 
 
 def _with_finalizer(finalizers: tuple[str, ...]) -> tuple[str, ...] | None:

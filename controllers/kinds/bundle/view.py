@@ -51,6 +51,8 @@ class BundleView:
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
     is_awaited: bool = False
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
+    data_nodes: Mapping[str, Node] = field(default_factory=dict)
+    """The nodes that the replicas are bound to, unless they have been deleted."""
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -61,9 +63,10 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
     neighbours = _read_peers(bundle, jobs, templates, reader)
-    return BundleView(
-        jobs, templates, domains, neighbours, used, observe_change(bundle, used, reader), _is_awaited(bundle, reader)
-    )
+    change = observe_change(bundle, used, reader)
+    bound = (reader.by_name(Node, data.node) for data in bundle.status.data.values() if data.node)
+    data_nodes = {node.name: node for node in bound if node is not None}
+    return BundleView(jobs, templates, domains, neighbours, used, change, _is_awaited(bundle, reader), data_nodes)
 
 
 def _is_awaited(bundle: Bundle, reader: FleetReader) -> bool:

@@ -63,6 +63,9 @@ class DrainContext:
         return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
 
     def strategy_for(self, job: Job) -> Strategy | None:
+        """Return the strategy that replaces the job's own. A job on a private network always stops before it moves."""
+        if job.spec.network is not None:
+            return None
         return self.spec.strategies.get(job_display_name(job.name), self.spec.strategy)
 
 
@@ -149,12 +152,23 @@ def _pinned(job: Job, node: str) -> Obstacle | None:
     if job.spec.node == node:
         return Obstacle("Pinned", f"is pinned to {node} by its `node` field")
     container = job.spec.container
-    if job.status.data_node != node or container is None or not container.has_named_volumes:
-        return None
-    volumes = list(dict.fromkeys(container.named_volumes))
+    if job.data_node != node or container is None or not job.spec.keeps_data:
+        return _pinned_with_replica(job, node)
+    volumes = container.data_sources
     volume_list = f"volume {volumes[0]}" if len(volumes) == 1 else f"volumes {', '.join(volumes)}"
-    remedy = f"run `rmctl stop {job_display_name(job.name)} --now` to stop it and keep the data"
+    remedy = _stop_remedy(job)
     return Obstacle("Pinned", f"is pinned to {node} by its {volume_list}; {remedy}")
+
+
+def _pinned_with_replica(job: Job, node: str) -> Obstacle | None:
+    if job.spec.data_node != node:
+        return None
+    return Obstacle("Pinned", f"is pinned to {node} by its replica's data; {_stop_remedy(job)}")
+
+
+def _stop_remedy(job: Job) -> str:
+    target = job.spec.bundle if job.spec.shares_replica else job_display_name(job.name)
+    return f"run `rmctl stop {target} --now` to stop it and keep the data"
 
 
 def _missing_secret(observed: ObservedJob) -> Obstacle | None:

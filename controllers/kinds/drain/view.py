@@ -132,7 +132,7 @@ def read_placement_inputs(jobs: Iterable[Job], reader: FleetReader) -> Placement
 
 
 def _siblings(project: str, bundle: str, reader: FleetReader) -> tuple[SiblingSpec, ...]:
-    return tuple(SiblingSpec(job.ref, job.spec) for job in reader.bundle_jobs(bundle, project))
+    return tuple(SiblingSpec.of(job) for job in reader.bundle_jobs(bundle, project))
 
 
 def _termination_error(node: Node, reader: FleetReader) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Request, Urgency
-from rmctl.controllers.kinds.job import permits
+from rmctl.controllers.kinds.job import permits, replica
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.placer import placement_request
@@ -40,8 +40,8 @@ class Departure:
 def colocated_jobs(builder: DecisionBuilder) -> list[Sibling]:
     """Return the jobs that are co-located with this job."""
     spec = builder.job.spec
-    replica = (sibling for sibling in builder.view.siblings if sibling.mate.spec.role == spec.role)
-    return [sibling for sibling in replica if sibling.mate.spec.job_name in spec.co_locate_with]
+    same_role = (sibling for sibling in builder.view.siblings if sibling.mate.spec.role == spec.role)
+    return [sibling for sibling in same_role if sibling.mate.spec.job_name in spec.co_locate_with]
 
 
 def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
@@ -71,14 +71,16 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
     """Restart this job on the node that a co-located job moved to because its program is missing on this one.
 
-    The restart does not count against the restart limit.
+    The restart does not count against the restart limit. A job that shares the replica's network or volumes does not
+    wait for the other job to become ready, because that job starts only once this one has stopped.
     """
     state = builder.wanted_state
-    if builder.status.move is not None or not isinstance(state, Running):
+    if builder.status.move is not None or not isinstance(state, Running) or replica.data_node(builder):
         return builder
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     for mate in colocated_jobs(builder):
-        if node in mate.lacking and mate.serves and mate.node is not None and mate.node not in own:
+        is_due = mate.serves or (builder.job.spec.shares_replica and mate.mate.spec.shares_replica)
+        if node in mate.lacking and is_due and mate.node is not None and mate.node not in own:
             reason = f"is moving to {mate.node} to join {job_display_name(mate.ref.name)}, which cannot run on {node}"
             builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
             if granted:

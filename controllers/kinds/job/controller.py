@@ -23,6 +23,7 @@ from rmctl.controllers.kinds.job import (
     placement,
     ready_lists,
     reloading,
+    replica,
     running,
     stopping,
     updates,
@@ -79,7 +80,7 @@ class JobController:
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
-        builder = moves.advance(DecisionBuilder.of(resource, view, facts))
+        builder = moves.advance(replica.track_data(DecisionBuilder.of(resource, view, facts)))
         if not resource.deleting and not moves.is_past_point_of_no_return(builder):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)

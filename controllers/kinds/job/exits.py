@@ -28,8 +28,7 @@ def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState)
     end = _observed_end(builder, claim.node, state)
     if isinstance(state, Exited):
         builder = builder.with_status(ever_ran=True)
-    container = builder.job.spec.container
-    if (end.exit.cause, end.exit.code) == ("exited", 0) and container is not None and container.has_named_volumes:
+    if (end.exit.cause, end.exit.code) == ("exited", 0) and builder.job.spec.keeps_data:
         builder = builder.with_status(data_node=claim.node)  # a short run may never have been ready
     return _recover(builder.without_instance(), end)
 

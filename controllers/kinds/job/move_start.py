@@ -29,7 +29,8 @@ MOVING_AWAY = "the job is moving off this node"
 
 def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
     number = builder.status.moves_made + 1
-    strategy = migration.spec.strategy or builder.job.spec.migration_strategy
+    spec = builder.job.spec
+    strategy = spec.migration_strategy if spec.network else migration.spec.strategy or spec.migration_strategy
     move = Move(
         migration=migration.name, number=number, strategy=strategy, steps=(move_steps.step_now(builder, "pending"),)
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import exits
+from rmctl.controllers.kinds.job import exits, replica
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.move_rules import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
@@ -137,7 +137,7 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
         case "cutover":
             return limits.cutover_ms / 1000
         case "startingTarget":
-            return limits.starting_target_ms / 1000
+            return limits.starting_target_ms / 1000 + replica.longest_stop_seconds(builder)
         case "stoppingSource":
             grace = builder.job.spec.stop_grace_seconds + STOP_MARGIN_SECONDS
             return grace if stopping is None else stopping / 1000

@@ -12,7 +12,16 @@ from collections.abc import Iterator
 from rmctl.controllers import move_rules
 from rmctl.controllers.disruption import Wait, explain
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import colocation, effects, instances, messages, move_start, move_steps, permits
+from rmctl.controllers.kinds.job import (
+    colocation,
+    effects,
+    instances,
+    messages,
+    move_start,
+    move_steps,
+    permits,
+    replica,
+)
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -184,6 +193,9 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         return builder
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
+    if move.phase == "startingTarget" and (straggler := replica.find_straggler(builder, move.target_node or "")):
+        waiting = builder.requeue_at(builder.now + replica.RECHECK_SECONDS)
+        return move_steps.with_fields(waiting, reason=straggler.describe())
     machine = builder.view.node(move.target_node or "").machine
     if machine:
         return move_steps.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
@@ -265,6 +277,8 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
     and their peers may have failed since the permit was acquired.
     """
     reason = move_steps.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
+    if not reason and replica.data_node(builder) == move.source_node:
+        return f"its replica has stored data on {move.source_node}"
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
         return reason
     verdict = permits.check(builder, move_start.request_of(builder))
@@ -323,6 +337,8 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     commands = move_rules.commands_for(
         move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
     )
+    if "begin" in commands and replica.find_straggler(builder, move.target_node or ""):
+        commands -= {"begin"}
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
         # Cancel the takeover, or it could reach the target after its node reconnects and the source has resumed.

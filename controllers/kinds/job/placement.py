@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers import current_catalogs
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.turn import TooLarge
-from rmctl.controllers.kinds.job import colocation, holders, instances, launches, messages, queueing, running
+from rmctl.controllers.kinds.job import colocation, holders, instances, launches, messages, queueing, replica, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.idle import decide_if_idle
@@ -116,8 +116,8 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return _let_waiting_jobs_go_first(builder)
     if _primary_goes_first(builder):
         return _wait_for_primary(builder)
-    if builder.status.data_node is not None and builder.status.data_node not in builder.view.nodes:
-        return _wait_for_data(builder)
+    if (waiting := _wait_for_data(builder)) is not None:
+        return waiting
     if (waiting := holders.wait_for_reservation(builder)) is not None:
         return waiting
     if schedule is not None:
@@ -248,7 +248,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     provisioner = unlimited.for_job(builder.job, status, builder.now)
     policy = provisioner.policy
     departure = colocation.plan_departure(builder, policy)
-    without = [*(claim.id for claim in builder.ended_claims), *departure.claims]
+    left_behind = dict.fromkeys((*departure.claims, *replica.stale_claims(builder)))
+    without = [*(claim.id for claim in builder.ended_claims), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
@@ -342,11 +343,23 @@ def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView,
     return isinstance(place(request, fleet, unlimited).answer, Provision)
 
 
-def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder:
-    """Wait for an operator to allow empty volumes, after the node that held the job's volumes was deleted."""
-    remedy = f"run `rmctl restart {messages.display_name(builder.job)}` to start it with empty volumes"
-    message = f"its data was on {builder.status.data_node}, which no longer exists; {remedy}"
-    return _pending(builder).report(condition("Ready", False, "DataLost", message), stalled=("DataLost", message))
+def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Wait for an operator to allow empty volumes, after the node that held the job's data was deleted.
+
+    If the node was abandoned instead, a job that shares its replica's data waits for the bundle to unbind the replica.
+    """
+    spec = builder.job.spec
+    node, retry_at = spec.data_node or builder.status.data_node, builder.now + RETRY_SECONDS
+    if node is not None and node not in builder.view.nodes:
+        target = spec.bundle if spec.data_node else messages.display_name(builder.job)
+        remedy = f"run `rmctl restart {target}` to start it with empty volumes"
+        message = f"its data was on {node}, which no longer exists; {remedy}"
+        ready = condition("Ready", False, "DataLost", message)
+        return _pending(builder).report(ready, stalled=("DataLost", message), next_reconcile=retry_at)
+    if spec.data_node is None or not builder.view.node(spec.data_node).given_up:
+        return None
+    message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start with empty volumes"
+    return _pending(builder).report(condition("Ready", False, "DataLost", message), next_reconcile=retry_at)
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:

@@ -297,6 +297,7 @@ def with_new_run(job: Job, status: JobStatus) -> JobStatus:
     return updated(
         without_failures(job, status),
         run_fingerprint=run_fingerprint(job.spec),
+        shares_replica=job.spec.shares_replica,
         dependencies_met=False,
         next_start_at=None,
         image_digest=None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, after, colocation, cron, effects, gang, instances, launches
+from rmctl.controllers.kinds.job import addresses, after, colocation, cron, effects, gang, instances, launches, replica
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
@@ -78,12 +78,18 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     spec, node = builder.job.spec, claim.node
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
-        released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
-        return released.report(_starting(f"is releasing its capacity on {node}: {cause}"), next_reconcile=builder.now)
+        return _release(builder, claim, cause, builder.now)
+    if misplacement := replica.describe_misplacement(builder, node):
+        return _release(builder, claim, misplacement, builder.now + replica.RECHECK_SECONDS)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
     return issue_start(builder, node, [booking.device for booking in claim.devices], builder.status)
+
+
+def _release(builder: DecisionBuilder, claim: Allocation, cause: str, retry_at: float) -> DecisionBuilder:
+    released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
+    return released.report(_starting(f"is releasing its capacity on {claim.node}: {cause}"), next_reconcile=retry_at)
 
 
 def issue_start(
@@ -100,6 +106,8 @@ def issue_start(
     builder = builder.with_status(phase="starting")
     if are_planned(devices):
         return launches.wait_for_devices(builder, node, cite=cite)
+    if (straggler := replica.find_straggler(builder, node)) is not None:
+        return replica.wait_for_straggler(builder, node, straggler, cite=cite)
     if after.is_waiting(builder):
         return after.wait(builder, node, cite=cite)
     if addresses.describe_missing(builder):
@@ -174,8 +182,7 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         image_digest=row.image_digest or builder.status.image_digest,
         ever_ran=builder.status.ever_ran or is_running,
     )
-    keeps_data = builder.job.spec.container is not None and builder.job.spec.container.has_named_volumes
-    if keeps_data and row.state == "ready" and not builder.outdated:
+    if builder.job.spec.keeps_data and row.state == "ready" and not builder.outdated:
         builder = builder.with_status(data_node=claim.node)
     if (
         row.state == "ready"

@@ -253,7 +253,6 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
         builder = cron.after_end(exits.after_end(builder, claim, state))  # so the finished run is not repeated
     status, size = builder.status, job.spec.gang_size
-    keeps_data = job.spec.container is not None and job.spec.container.has_named_volumes
     new_run = updated(
         with_new_run(job, status),
         run_generation=job.generation,
@@ -262,7 +261,7 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
         issued=0,
         phase="pending",
         next_node=node,
-        data_node=status.data_node if keeps_data and status.data_node in builder.view.nodes else None,
+        data_node=status.data_node if job.spec.keeps_data and status.data_node in builder.view.nodes else None,
     )
     return changed(builder, status=new_run)
 

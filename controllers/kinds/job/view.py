@@ -291,9 +291,7 @@ def _node_names(
     names = {claim.node for claim in allocations} | {instance.node for instance in instances if instance.alive}
     if job.spec.on_disconnect != "replace":
         names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
-    if job.status.data_node is not None:
-        names.add(job.status.data_node)
-    return names
+    return names.union(filter(None, (job.status.data_node, job.spec.data_node)))
 
 
 def _siblings(job: Job, reader: FleetReader) -> list[Job]:
@@ -416,14 +414,14 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     is_expected_soon = job.spec.active and (untried or status.phase in READY_SOON_PHASES)
     return Sibling(
         job.ref,
-        SiblingSpec(job.ref, job.spec),
+        SiblingSpec.of(job),
         untried=untried,
         is_pending=is_pending,
         planned_at=status.planned_at,
         serves=not is_expected_soon or (ready is not None and ready.status == "True"),
         node=status.node,
         is_moving=moves,
-        data_node=status.data_node,
+        data_node=job.data_node,
         move=None if status.move is None or status.move.is_finished else status.move,
         lacking=frozenset(refusal.node for refusal in refusals) - {status.node},
     )

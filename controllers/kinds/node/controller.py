@@ -248,9 +248,9 @@ def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
     since = termination.idle_since(node, now, unused=builder.liveness.phase == "running" and not in_use)
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
-    if expired and view.volume_jobs:
-        builder = builder.reporting(retained_volumes.node_condition(node, view.volume_jobs))
-    drains = termination.drains(node, view.drain, claims, idle=expired and not view.volume_jobs)
+    if expired and view.volume_owners:
+        builder = builder.reporting(retained_volumes.node_condition(node, view.volume_owners))
+    drains = termination.drains(node, view.drain, claims, idle=expired and not view.volume_owners)
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
 

@@ -139,6 +139,6 @@ def test_an_undo_does_not_restart_a_job_that_is_still_running_the_old_spec(serve
 
 def test_jobs_with_the_same_volume_name_get_one_warning_that_it_is_not_shared(served: ApiServer) -> None:
     dump = {**DB, "jobName": "dump"}
-    warning = "jobs db, dump each get their own volume named data; to share files, mount a host directory"
+    warning = "jobs db, dump each get their own volume named data; to share it, list it in spec.volumes"
     assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {warning}"]
     assert warnings(served.apply(home(DB, dump, NIGHTLY))) == []

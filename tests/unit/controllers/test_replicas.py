@@ -1,0 +1,324 @@
+"""Replicas with a private network or shared volumes, through moves, node loss, updates and deletion."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.agents.messages import JobDirectory
+from rmctl.api.agents.reports import AgentFacts
+from rmctl.controllers.kinds.node.lifecycle import LOST_ANNOTATION
+from rmctl.controllers.providers.agent_commands import Command, StopJob
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Rejected
+from rmctl.store import resources
+from tests.support.builders import a_job_entry, a_pool
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import ElasticFleet, a_tier, elastic_fleet, ref_of
+
+SHOP = "bundle/shop"
+DB, WEB, INIT = (f"job/shop/primary/{name}" for name in ("db", "web", "init"))
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    """One node, `a`. Tests add `b` once the bundle is running."""
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        fleet.apply("pool/local", a_pool())
+        fleet.join("a")
+        yield fleet
+
+
+def service(name: str, *volumes: str, vcpu: float = 0.25, **fields: Any) -> Document:
+    mounts = {f"/mnt/{index}": volume for index, volume in enumerate(volumes)}
+    requirements = {"requiredCapacity": vcpu, "essential": False}
+    return a_job_entry(name, **{"image": "app:1", **fields}, container={"volumes": mounts}, requirements=requirements)
+
+
+def deploy(fleet: ElasticFleet, *entries: Document, **spec: Any) -> None:
+    fleet.apply(SHOP, {"pool": "local", "network": "private", "volumes": [], "jobs": list(entries), **spec})
+
+
+def running(fleet: ElasticFleet) -> dict[str, list[str]]:
+    """The jobs that have a process, by node."""
+    nodes = {
+        name: sorted(
+            instance.job.removeprefix("shop.").removeprefix("primary.")
+            for instance in agent.instances.values()
+            if instance.alive and instance.state != "prepared"
+        )
+        for name, agent in fleet.agents.items()
+    }
+    return {name: jobs for name, jobs in nodes.items() if jobs}
+
+
+def volume(fleet: ElasticFleet, name: str = "data", role: str = "primary") -> JobDirectory:
+    return JobDirectory("default", f"shop.{role}", fleet.get(SHOP).status.data[role].volumes[name], name)
+
+
+def is_deleted(fleet: ElasticFleet, directory: JobDirectory) -> bool:
+    return fleet.facts.find_stale_directories([directory]) == (directory,)
+
+
+def set_active(fleet: ElasticFleet, *, active: bool) -> None:
+    """Run `rmctl start shop` or `rmctl stop shop --now`."""
+    fleet.clock.time += 1
+    for job in fleet.list("job"):
+        now = {} if active else {"restartedAt": rfc3339(fleet.clock.time)}
+        fleet.apply(f"job/{job.name.replace('.', '/')}", {"active": active, **now})
+
+
+def declare_lost(fleet: ElasticFleet, node: str) -> None:
+    fleet.disconnect(node)
+    fleet.advance(20, step=5)
+    lost = {LOST_ANNOTATION: rfc3339(fleet.clock.time)}
+    fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of(f"node/{node}")), annotations=lost))
+    fleet.advance(35, step=5)
+
+
+def delay_stops(fleet: ElasticFleet, node: str, job: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent, instance = fleet.agents[node], fleet.get(job).status.instance_id
+    execute = agent.execute
+
+    def slowly(command: Command) -> ApplyResult:
+        if isinstance(command, StopJob) and command.instance == instance:
+            agent.report(instance, state="stopping")
+            return Applied(instance)
+        return execute(command)
+
+    monkeypatch.setattr(agent, "execute", slowly)
+
+
+@pytest.mark.parametrize("strategy", [{}, {"strategy": "overlap"}])
+def test_a_drain_stops_all_jobs_before_it_starts_any(
+    fleet: ElasticFleet, monkeypatch: pytest.MonkeyPatch, strategy: Document
+) -> None:
+    deploy(fleet, service("db"), service("web", after={"db": "ready"}))
+    fleet.join("b")
+    old = fleet.get(DB).status.instance_id
+    delay_stops(fleet, "a", DB, monkeypatch)
+    fleet.apply("drain/a", {"node": "a", **strategy})
+    fleet.advance(10)
+    assert running(fleet) == {"a": ["db"]}
+    assert fleet.get(WEB).status.move.reason == "is waiting for shop/primary/db to stop on a"
+    fleet.agents["a"].report(old, state="exited", signal=15, cause="stopped")
+    fleet.advance(2)
+    assert (running(fleet), fleet.get("drain/a").status.phase) == ({"b": ["db", "web"]}, "done")
+
+
+def test_a_job_that_is_waiting_for_another_moves_with_it(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("init"), service("web", after={"init": "completed"}))
+    fleet.join("b")
+    fleet.apply("drain/a", {"node": "a"})
+    fleet.advance(6)
+    fleet.exit(INIT, 0)
+    fleet.advance(2)
+    assert running(fleet) == {"b": ["web"]}
+
+
+@pytest.mark.parametrize(
+    ("mount", "volumes", "data"),
+    [("data", ["data"], "volume data"), ("own", [], "volume own"), ("/srv", [], "volume /srv")],
+)
+def test_a_replica_with_data_stays_and_the_drain_says_why(
+    fleet: ElasticFleet, mount: str, volumes: list[str], data: str
+) -> None:
+    deploy(fleet, service("db", mount), service("web"), volumes=volumes)
+    fleet.join("b")
+    fleet.apply("drain/a", {"node": "a"})
+    fleet.advance(6)
+    remedy = "run `rmctl stop shop --now` to stop it and keep the data"
+    assert [(job.obstacle, job.reason) for job in fleet.get("drain/a").status.jobs] == [
+        ("Pinned", f"is pinned to a by its {data}; {remedy}"),
+        ("Pinned", f"is pinned to a by its replica's data; {remedy}"),
+    ]
+    assert (running(fleet), len(fleet.agents["a"].starts)) == ({"a": ["db", "web"]}, 2)
+
+
+def test_a_read_only_directory_does_not_bind_the_replica(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("web", "/srv:ro"))
+    assert fleet.get(SHOP).status.data == {}
+
+
+def test_the_replica_is_bound_as_soon_as_a_job_with_data_is_running(fleet: ElasticFleet) -> None:
+    fleet.becomes_ready = False
+    deploy(fleet, service("db", "data"), service("web"), volumes=["data"])
+    assert fleet.get(SHOP).status.data["primary"].node == "a"
+    assert [start.spec.volume_ids for start in fleet.agents["a"].starts] == [{"data": volume(fleet).uid}, {}]
+
+
+def test_the_replica_follows_a_job_that_cannot_start_on_its_node(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db"))
+    fleet.join("b")
+    refusal = Rejected("no such program", NO_PROGRAM)
+    fleet.refusal = lambda agent, start: refusal if (agent.name, start.spec.job_name) == ("a", "web") else None
+    fleet.becomes_ready = False
+    deploy(fleet, service("db"), service("web"))
+    fleet.advance(10)
+    assert running(fleet) == {"b": ["db", "web"]}
+
+
+def test_a_stopped_bundle_waits_for_the_node_with_its_data_even_if_its_jobs_are_replaced(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    data = volume(fleet)
+    set_active(fleet, active=False)
+    fleet.join("b")
+    fleet.apply("node/a", {"cordoned": True})
+    deploy(fleet, service("web", "data"), volumes=["data"])
+    assert running(fleet) == {}
+    assert "it is pinned to a" in fleet.condition(WEB)[1]
+    fleet.apply("node/a", {"cordoned": False})
+    fleet.advance(1)
+    assert (running(fleet), volume(fleet)) == ({"a": ["web"]}, data)
+
+
+def test_a_replica_without_data_leaves_a_lost_node_as_a_whole(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db"), service("web"))
+    fleet.join("b")
+    fleet.disconnect("a")
+    fleet.advance(120, step=5)
+    assert running(fleet) == {"b": ["db", "web"]}
+
+
+def test_a_replica_with_data_starts_over_only_when_its_node_is_declared_lost(fleet: ElasticFleet) -> None:
+    entries = service("init", "data"), service("web", "data:ro", after={"init": "completed"})
+    deploy(fleet, *entries, volumes=["data"])
+    fleet.exit(INIT, 0)
+    fleet.join("b")
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    fleet.advance(120, step=5)
+    assert running(fleet) == {}
+    fleet.agents["a"] = agent
+    declare_lost(fleet, "a")
+    assert (running(fleet), fleet.get(SHOP).status.data["primary"].node) == ({"b": ["init"]}, "b")
+    fleet.exit(INIT, 0)
+    assert running(fleet) == {"b": ["web"]}
+
+
+def test_a_stopped_replica_stays_bound_to_a_lost_node_until_it_is_started(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "data"), service("web"), volumes=["data"])
+    set_active(fleet, active=False)
+    fleet.join("b")
+    declare_lost(fleet, "a")
+    assert fleet.get(SHOP).status.data["primary"].node == "a"
+    set_active(fleet, active=True)
+    assert running(fleet) == {"b": ["db", "web"]}
+
+
+def test_a_replica_whose_node_was_deleted_waits_for_a_restart(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"], restartedAt=rfc3339(fleet.clock.time))
+    set_active(fleet, active=False)
+    fleet.join("b")
+    fleet.delete("node/a")
+    fleet.advance(5)
+    set_active(fleet, active=True)
+    remedy = "run `rmctl restart shop` to start it with empty volumes"
+    assert fleet.condition(DB, "Stalled") == ("DataLost", f"its data was on a, which no longer exists; {remedy}")
+    fleet.clock.time += 1
+    fleet.apply(SHOP, {"restartedAt": rfc3339(fleet.clock.time)})
+    assert running(fleet) == {"b": ["db"]}
+
+
+def test_a_completed_job_needs_no_capacity(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("init", vcpu=1), service("web", vcpu=1, after={"init": "completed"}))
+    fleet.exit(INIT, 0)
+    fleet.apply("bundle/other", {"pool": "local", "jobs": [a_job_entry()]})
+    fleet.clock.time += 1
+    fleet.apply(WEB, {"restartedAt": rfc3339(fleet.clock.time)})
+    assert (len(fleet.agents["a"].starts), fleet.condition(WEB)[0]) == (4, "Running")
+
+
+def test_no_job_starts_unless_the_whole_replica_fits(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("init", vcpu=1), service("web", vcpu=1.5, after={"init": "completed"}))
+    assert running(fleet) == {}
+
+
+def test_jobs_on_different_nodes_gather_when_their_bundle_becomes_private(fleet: ElasticFleet) -> None:
+    fleet.join("b")
+    fleet.join("c")
+    deploy(fleet, service("web", count=3, separateFrom=["web"]), network=None)
+    assert len(running(fleet)) == 3
+    deploy(fleet, service("web", count=3))
+    fleet.advance(5)
+    assert list(running(fleet).values()) == [["web", "web-2", "web-3"]]
+    assert fleet.condition(SHOP, "ResilienceDegraded") is None
+
+
+def test_a_backup_replica_has_its_own_node_and_volumes(fleet: ElasticFleet) -> None:
+    fleet.join("b")
+    entries = service("db", "data"), service("web")
+    deploy(fleet, *entries, volumes=["data"], resiliencePolicy={"sameNode": "forbid"})
+    fleet.advance(2)
+    assert sorted(running(fleet).values()) == [["backup.db", "backup.web"], ["db", "web"]]
+    primary, backup = volume(fleet), volume(fleet, role="backup")
+    deploy(fleet, *entries, volumes=["data"], resiliencePolicy=None)
+    assert (is_deleted(fleet, primary), is_deleted(fleet, backup)) == (False, True)
+
+
+def test_a_volume_is_deleted_with_its_name_and_never_returns(fleet: ElasticFleet) -> None:
+    notified: list[tuple[str, JobDirectory]] = []
+    AgentFacts(fleet.store, lambda node, directory: notified.append((node, directory)))
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    data = volume(fleet)
+    deploy(fleet, service("db"), volumes=["data"])
+    assert (is_deleted(fleet, data), notified) == (False, [])
+    deploy(fleet, service("db"))
+    assert (is_deleted(fleet, data), notified, fleet.get(SHOP).status.data) == (True, [("a", data)], {})
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    second = volume(fleet)
+    assert (is_deleted(fleet, data), is_deleted(fleet, second)) == (True, False)
+    fleet.delete(SHOP)
+    assert (is_deleted(fleet, second), notified[1:]) == (True, [("a", second)])
+
+
+def test_a_volume_survives_a_change_that_is_undone_before_its_job_has_stopped(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    data = volume(fleet)
+    deploy(fleet, service("db", vcpu=64))
+    assert fleet.get(DB).status.deferred.reason == "NoFit"
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    assert (volume(fleet), len(fleet.agents["a"].starts)) == (data, 1)
+
+
+def test_a_stopped_bundle_is_deleted_while_its_node_is_offline(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    data = volume(fleet)
+    set_active(fleet, active=False)
+    fleet.disconnect("a")
+    fleet.delete(SHOP)
+    assert (fleet.get(SHOP), is_deleted(fleet, data)) == (None, True)
+
+
+def test_a_cron_job_runs_on_the_node_with_the_replicas_data(fleet: ElasticFleet) -> None:
+    dump = service("dump", "data:ro", schedule={"cron": "* * * * *"})
+    deploy(fleet, service("init", "data"), dump, volumes=["data"], network=None)
+    fleet.exit(INIT, 0)
+    fleet.join("b", vcpu=1)
+    fleet.join("c", vcpu=8)
+    fleet.advance(60, step=5)
+    assert running(fleet) == {"a": ["dump"]}
+
+
+def test_an_idle_instance_is_retained_for_a_volume_that_no_job_mounts(fleet: ElasticFleet) -> None:
+    fleet.apply("pool/local", {"tiers": [*a_pool()["tiers"], a_tier(idleSeconds=10)]})
+    fleet.apply("node/a", {"cordoned": True})
+    deploy(fleet, service("db", "data"), volumes=["data"], network=None)
+    fleet.wait(fleet.is_running, 60)
+    node = f"node/{fleet.get(DB).status.node}"
+    deploy(fleet, service("web", startMode="manual"), volumes=["data"], network=None)
+    fleet.advance(40, step=5)
+    assert "holds volumes for 1 bundle" in fleet.condition(node, "Retained")[1]
+    deploy(fleet, service("web", startMode="manual"), network=None)
+    fleet.advance(10, step=5)
+    assert not fleet.cloud.live_instances
