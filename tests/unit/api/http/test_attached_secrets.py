@@ -16,7 +16,6 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import attached_secrets, batch
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.services import Caller
-from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -26,6 +25,7 @@ from rmctl.store.specs import generations
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.stores import open_store
 
 ANA = Caller("ana")
 NAME = "shop-compose"
@@ -66,7 +66,7 @@ class Server:
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
     clock = FakeClock()
-    with closing(Store.open(tmp_path, clock, WATCHES)) as store:
+    with closing(open_store(tmp_path, clock)) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
         yield Server(store, clock, SecretFiles(tmp_path / "secrets", lambda: "key"))
 
