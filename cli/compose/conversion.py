@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from rmctl.cli.compose.findings import Finding, KeyPath, Location, warning
 from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
-from rmctl.cli.compose.project import Project
+from rmctl.cli.compose.project import Loaded, Project
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, process
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import check_keys
 from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH
-from rmctl.cli.compose.translation.setting import Rejected
+from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, UpdateRule
 from rmctl.resources.kinds.manifest_rules import new_value_errors
@@ -66,6 +66,13 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     )
     findings = dict.fromkeys([*bundle.findings, *(_validate(bundle, conversion) if bundle.jobs else ())])
     return replace(conversion, findings=tuple(sorted(findings, key=lambda finding: finding.location)))
+
+
+def load_findings(loaded: Loaded) -> list[Finding]:
+    """Return the loader's findings. If it failed, add the rejected keys, so that one run reports both."""
+    key_findings = check_keys(Setting(loaded.partial)) if loaded.partial else ()
+    errors = [finding for finding in key_findings if finding.is_error]
+    return sorted([*loaded.findings, *errors], key=lambda finding: finding.location)
 
 
 def bundle_name(project_name: str) -> str:

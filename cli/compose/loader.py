@@ -67,7 +67,9 @@ def load(
     project = None
     with report.limits():
         project = _build_project(_read_inputs(files, sources, environment, name, env_files), sources, profiles)
-    return Loaded(None if report.has_errors else project, report.findings)
+    if report.has_errors:
+        return Loaded(None, report.findings, project.document if project else None)
+    return Loaded(project, report.findings)
 
 
 def load_name(

@@ -53,3 +53,5 @@ class Loaded:
 
     project: Project | None
     findings: tuple[Finding, ...]
+    partial: Mapping | None = None
+    """After an error, the document without its invalid values, if the files could be merged."""

@@ -11,7 +11,7 @@ from shlex import quote
 from typing import Any
 
 from rmctl.cli.compose import loader
-from rmctl.cli.compose.conversion import bundle_name, convert
+from rmctl.cli.compose.conversion import bundle_name, convert, load_findings
 from rmctl.cli.compose.findings import Finding, Location, error
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.errors import BadManifest, Cause, Problem
@@ -73,7 +73,7 @@ def _convert(files: Sequence[Source], options: ComposeOptions) -> Conversion:
     if override := find_unnamed_override(file.name for file in files):
         warn(f"{override} is ignored because it was not named; add -f {quote(str(override))} to merge it")
     loaded = loader.load(**_loader_arguments(files, options), profiles=options.profiles or ())
-    _report(loaded.findings)
+    _report(load_findings(loaded))
     assert loaded.project is not None, "there was no error"
     conversion = convert(loaded.project, pool=options.pool or None)
     _report(conversion.findings)
