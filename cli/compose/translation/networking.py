@@ -59,7 +59,7 @@ def translate_aliases(bundle: BundleDraft) -> None:
     """Give each job the other names under which compose would resolve its service."""
     owners = {job.name: job for job in bundle.jobs.values()}
     for job, name, origin in _aliases(bundle):
-        if job.service["network_mode"].is_set or name.lower() in ("", job.name, "localhost"):
+        if job.service["network_mode"].text or name.lower() in ("", job.name, "localhost"):
             continue
         owner = owners.setdefault(name.lower(), job)
         with bundle.reporting():
@@ -84,7 +84,7 @@ def _aliases(bundle: BundleDraft) -> Iterator[tuple[JobDraft, str, Setting]]:
             with bundle.reporting():
                 service, _, alias = link.text.partition(":")
                 target = bundle.jobs.get(service)
-                if target is None or any(end.service["network_mode"].is_set for end in (job, target)):
+                if target is None or any(end.service["network_mode"].text for end in (job, target)):
                     bundle.warn(link, "has no host name, because the services are not both on the private network")
                 else:
                     yield target, alias, link

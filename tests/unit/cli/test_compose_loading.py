@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from rmctl.cli.compose.conversion import load_findings
+from rmctl.cli.compose.conversion import convert, load_findings
 from rmctl.cli.compose.loader import load, load_name, read_file
 from rmctl.cli.compose.nodes import Node, Origin, Part, Scalar, Variable, entries_of, find, items_of, plain
 from rmctl.cli.compose.project import Project
@@ -150,6 +150,11 @@ def test_a_secret_needs_its_variable_only_if_a_container_uses_it() -> None:
 def test_rejected_keys_are_reported_together_with_invalid_values() -> None:
     loaded = Case.parse(APP + "    usr: a\n    init: maybe\n    privileged: true\n    tty: true\n").load()
     assert [finding.path[-1] for finding in load_findings(loaded)] == ["usr", "init", "privileged"]
+
+
+def test_an_empty_network_mode_keeps_the_aliases() -> None:
+    conversion = convert(project(APP + "    network_mode: ${MODE:-}\n    container_name: front\n"))
+    assert conversion.document["spec"]["jobs"][0]["container"] == {"aliases": ["front"]}
 
 
 def test_all_errors_are_reported_together_and_once() -> None:
