@@ -13,6 +13,7 @@ from rmctl.cli.client.undoing import Item, item_name
 from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.manifest import Manifest
+from rmctl.cli.views.changes import volume_name
 from rmctl.cli.views.wire import name, spec, status
 from rmctl.resources.names import ROLES
 
@@ -51,16 +52,12 @@ def _default_pool(session: Session, manifests: Sequence[Manifest]) -> str | None
 def refuse_data_loss(items: Sequence[Item], *, alternative: str) -> None:
     """Raise UsageError if a dry run's items delete volumes. `alternative` says how to keep the data."""
     losses = [
-        f"{item_name(item)}: this would delete the data in {', '.join(map(_volume_name, item['deletesVolumes']))}"
+        f"{item_name(item)}: this would delete the data in {', '.join(map(volume_name, item['deletesVolumes']))}"
         for item in items
         if item.get("deletesVolumes")
     ]
     if losses:
         raise UsageError("; ".join(losses), hint=f"pass --delete-volumes to delete the data, or {alternative}")
-
-
-def _volume_name(volume: Item) -> str:
-    return f"volume {volume['name']} of {volume.get('job') or volume.get('replica')}"
 
 
 def endpoint_lines(session: Session, bundle: str) -> Iterator[str]:

@@ -44,7 +44,7 @@ from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe, warn
 from rmctl.cli.reporting import restore_keys
-from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines
+from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, volume_name
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import launch_lines, preview_lines
 from rmctl.cli.views.wire import Document, spec, title
@@ -113,7 +113,7 @@ def apply(
         choose_pool(session, manifests)
         if not delete_volumes:
             planned = send(session, manifests, dry_run=True, force=force_conflicts)
-            refuse_data_loss(planned, alternative="keep the volumes and their services in the compose file")
+            refuse_data_loss(planned, alternative="keep a service that mounts each volume")
     admission: Document = {}
     guards: list[str] = []
     if dry_run == "client":
@@ -476,6 +476,8 @@ def print_plan(items: Sequence[Item]) -> None:
         removed = [_removed_cells(job, f"would be stopped (on {job.get('node')})") for job in item.get("ends") or ()]
         removed += [_removed_cells(job, "would be deleted") for job in item.get("deletes") or ()]
         out_lines(f"  {line}" for line in table_lines(removed))
+        shared = (volume for volume in item.get("deletesVolumes") or () if volume.get("replica"))
+        out_lines(safe(f"  {volume_name(volume)} would be deleted") for volume in shared)
 
 
 def _removed_cells(job: Item, outcome: str) -> tuple[str, str]:

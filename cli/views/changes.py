@@ -59,6 +59,11 @@ def _spare_value(value: object) -> str:
             return str(value)
 
 
+def volume_name(volume: Mapping[str, Any]) -> str:
+    """Name an entry of `deletesVolumes`."""
+    return f"volume {volume.get('name')} of {volume.get('job') or volume.get('replica')}"
+
+
 def interrupted_lines(item: dict[str, Any]) -> Iterator[str]:
     """List the jobs that a change restarts, stops or deletes, and the volumes that are deleted with them."""
     if item.get("restarts"):

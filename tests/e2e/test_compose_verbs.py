@@ -12,7 +12,14 @@ import pytest
 
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
+from rmctl.controllers.expansion import expand
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.kinds.replica_data import ReplicaData
+from rmctl.resources.names import Ref
+from rmctl.store import resources
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_pool
 from tests.support.cli_runs import CliResult
 from tests.support.http_serving import API, ApiServer, serving
@@ -53,6 +60,24 @@ class Shop:
             [item["key"] for item in self.server.get("namespaces/default/secrets")["items"]],
             self.files.keys("default", "shop-compose"),
         )
+
+    def start_jobs(self, *conditions: Condition) -> None:
+        """Record what the controllers would after starting the bundle's jobs on a node."""
+
+        def start(tx: Tx) -> None:
+            bundle = resources.get(tx, Ref("bundle", "shop", "default"))
+            running = JobStatus(phase="running", node="mybox", address="10.0.0.17", ever_ran=True)
+            for job in expand("shop", bundle.spec, {}):
+                ref = Ref("job", job.key.wire, "default")
+                resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid, status=running)
+            status = {
+                "data": {"primary": ReplicaData(node="mybox", volumes=dict.fromkeys(bundle.spec.volumes, "id"))},
+                "conditions": tuple(entry.model_copy(update={"observed_generation": 1}) for entry in conditions),
+                "observed_generation": 1,
+            }
+            resources.replace_status(tx, bundle, bundle.status.model_copy(update=status))
+
+        self.server.store.write(start)
 
 
 NOTHING = ([], [], ())
@@ -217,3 +242,69 @@ def test_delete_needs_only_the_project_name(shop: Shop) -> None:
     assert shop.rmctl("delete -f compose.yaml") == (0, "bundle/shop deleted\n", "")
     assert shop.rmctl("undo bundle/shop").code == 0
     assert shop.stored() == (["shop"], ["db.DB_PASSWORD"], ("db.DB_PASSWORD",))
+
+
+WITH_DATA = """\
+services:
+  db: {image: busybox:1, volumes: [data:/data], environment: {DB_PASSWORD: "${DB_PASSWORD}"}}
+  cache: {image: busybox:1, volumes: [/cache]}
+volumes: {data: {}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("removed", "volume"),
+    [
+        ("volumes: [data:/data], ", "volume data of shop/primary"),
+        ("  cache: {image: busybox:1, volumes: [/cache]}\n", "volume cache-4f7cfe6f of shop/primary/cache"),
+    ],
+    ids=["named", "anonymous"],
+)
+def test_apply_deletes_data_only_with_delete_volumes(shop: Shop, removed: str, volume: str) -> None:
+    write("compose.yaml", WITH_DATA)
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    shop.start_jobs()
+    before = shop.spec()
+    write("compose.yaml", WITH_DATA.replace(removed, ""))
+    write(".env", "DB_PASSWORD=battery-staple\n")
+    plan = shop.rmctl("plan -f compose.yaml")
+    assert "would be deleted" in plan.out
+    assert plan.err.endswith("Next: rmctl apply -f compose.yaml --delete-volumes\n")
+    for flags in ("", "--force-conflicts", "--dry-run=server"):
+        result = shop.rmctl(f"apply -f compose.yaml {flags}")
+        assert (result.code, result.err.splitlines()[-2]) == (
+            2,
+            f"rmctl: error: bundle/shop: this would delete the data in {volume}",
+        )
+    assert (shop.spec(), shop.files.value("default", "shop-compose", "db.DB_PASSWORD")) == (before, PASSWORD)
+    assert shop.rmctl("apply -f compose.yaml --delete-volumes").code == 0
+    assert shop.spec() != before
+
+
+def test_delete_deletes_data_only_with_delete_volumes(shop: Shop) -> None:
+    write("compose.yaml", WITH_DATA)
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    shop.start_jobs()
+    volumes = "volume data of shop/primary, volume cache-4f7cfe6f of shop/primary/cache"
+    for flags in ("", "--force --reason cleanup"):
+        result = shop.rmctl(f"delete -f compose.yaml {flags}")
+        assert result[:2] == (2, "")
+        assert result.err.splitlines() == [
+            f"rmctl: error: bundle/shop: this would delete the data in {volumes}",
+            "hint: pass --delete-volumes to delete the data, or keep it with `rmctl stop shop --now`",
+        ]
+    assert shop.stored()[0] == ["shop"]
+    assert shop.rmctl("delete -f compose.yaml --delete-volumes --no-wait")[:2] == (0, "bundle/shop is being deleted\n")
+
+
+def test_wait_prints_where_the_ports_listen_except_in_json(shop: Shop) -> None:
+    write("compose.yaml", COMPOSE.replace('"18180:80"', '"18180:80", "127.0.0.1:18181:81", "5353:53/udp"'))
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    shop.start_jobs(condition("Ready", True, "AllRunning", "2 of 2 jobs running"))
+    assert shop.rmctl("apply -f compose.yaml --wait").out.splitlines() == [
+        "bundle/shop unchanged",
+        "shop/web listens on 10.0.0.17:18180",
+        "shop/web listens on 127.0.0.1:18181 (only from node mybox)",
+        "shop/web listens on 10.0.0.17:5353/udp",
+    ]
+    assert json.loads(shop.rmctl("apply -f compose.yaml --wait -o json").out)["items"][0]["outcome"] == "unchanged"

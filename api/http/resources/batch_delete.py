@@ -13,6 +13,7 @@ from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import resource_list, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
+from rmctl.api.http.resources.volumes import lost_volumes
 from rmctl.api.http.services import Caller
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document
@@ -78,4 +79,6 @@ def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller) -> Document:
             raise
         return item | {"outcome": "skipped", "error": problem.status()}
     item |= {"uid": deleted.before.uid, "outcome": "deleted" if deleted.after is None else "deleting"}
+    if volumes := lost_volumes(tx, deleted.before):
+        item["deletesVolumes"] = [volume.to_document() for volume in volumes]
     return item | {"warnings": list(deleted.warnings)} if deleted.warnings else item
