@@ -96,30 +96,6 @@ def updated(value: F, /, **fields: Any) -> F:
     return value.model_copy(update=fields)
 
 
-def speed_up_attribute_reads() -> None:
-    """Move pydantic's `__getattr__` from `BaseModel` to the models that need it, including those defined later.
-
-    Only extra fields and private attributes use that hook. Python 3.11 does not specialize attribute reads on a class
-    that has it, which costs a reconcile a tenth of its CPU time. This affects every model in the process, so only the
-    server calls it: users' models are loaded in child processes.
-    """
-    hook = vars(BaseModel).get("__getattr__")
-    if hook is None:
-        return
-
-    def keep_hook(model: Any) -> None:
-        if model.__private_attributes__ or model.model_config.get("extra") == "allow":
-            model.__getattr__ = hook
-        for subclass in model.__subclasses__():
-            keep_hook(subclass)
-
-    base: Any = BaseModel
-    base.__pydantic_init_subclass__ = classmethod(keep_hook)
-    for model in base.__subclasses__():
-        keep_hook(model)
-    del base.__getattr__
-
-
 def describe_type(value: object) -> str:
     """Describe a value for an error message: its JSON type, or the value itself if it is a number."""
     match value:
@@ -146,7 +122,9 @@ def quoted(value: object) -> str:
 
 def printable(text: str, limit: int = 80) -> str:
     """Return the text on one line, with control characters escaped, truncated to `limit` characters."""
-    escaped = "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in text[:limit])
+    escaped = text[:limit]
+    if not escaped.isprintable():
+        escaped = "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in escaped)
     return escaped + ("…" if len(text) > limit else "")
 
 

@@ -15,8 +15,6 @@ from contextlib import suppress
 
 import structlog
 
-from rmctl.resources.model import speed_up_attribute_reads
-
 log = structlog.get_logger("rmctl.task")
 SWITCH_SECONDS = 0.0005
 """The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
@@ -27,7 +25,6 @@ RESTART_DELAY_SECONDS = 1.0
 
 def tune_interpreter() -> None:
     """Tune the interpreter for a long-running process with many threads."""
-    speed_up_attribute_reads()
     sys.setswitchinterval(SWITCH_SECONDS)
     gc.set_threshold(GC_THRESHOLD)
     gc.freeze()
