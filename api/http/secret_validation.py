@@ -1,4 +1,4 @@
-"""Validates the names, keys and values of secrets. No message quotes a value."""
+"""Validates the names, keys and values of secrets, without quoting a value."""
 
 from __future__ import annotations
 

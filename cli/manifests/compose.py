@@ -61,6 +61,7 @@ def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manife
 
 def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:
     """Return a bundle with only a name, which works even if the services cannot be converted. Raises BadManifest."""
+    _warn_of_override(files)  # it may set the name
     name, findings = loader.load_name(**_loader_arguments(files, options))
     _report(findings)
     assert name is not None, "there was no error"
@@ -70,14 +71,18 @@ def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> M
 
 
 def _convert(files: Sequence[Source], options: ComposeOptions) -> Conversion:
-    if override := find_unnamed_override(file.name for file in files):
-        warn(f"{override} is ignored because it was not named; add -f {quote(str(override))} to merge it")
+    _warn_of_override(files)
     loaded = loader.load(**_loader_arguments(files, options), profiles=options.profiles or ())
     _report(load_findings(loaded))
     assert loaded.project is not None, "there was no error"
     conversion = convert(loaded.project, pool=options.pool or None)
     _report(conversion.findings)
     return conversion
+
+
+def _warn_of_override(files: Sequence[Source]) -> None:
+    if override := find_unnamed_override(file.name for file in files):
+        warn(f"{override} is ignored because it was not named; add -f {quote(str(override))} to merge it")
 
 
 def _loader_arguments(files: Sequence[Source], options: ComposeOptions) -> dict[str, Any]:

@@ -29,6 +29,7 @@ EXCEPTIONS = {
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/resources/node_output.py: read": "this detail is a document",
     "api/http/presenters/base.py: sentence": "chooses the final punctuation",
+    "agent/containers/runner.py: redacted": "removes secret values from an engine's error",
     "cli/reporting.py: restore_keys": "renames a job, regardless of the surrounding text",
     "cli/typer_app.py: _usage": "Typer's errors carry only a message",
     "cli/typer_app.py: _hint": "Typer's errors carry only a message",
