@@ -200,6 +200,8 @@ class _Rollout:
         for group in self.groups:
             group_members = [member for member in watched if member.group == group]
             waiting = [member for member in outdated if member.group == group and not member.exempt]
+            if any(member.backup for member in waiting):  # a gated primary may be waiting for these backups
+                group_members = [member for member in group_members if member.backup or not member.gated]
             down = (
                 [member for member in waiting if not member.serving] if self.releases_down(group, group_members) else []
             )

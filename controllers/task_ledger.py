@@ -127,9 +127,8 @@ class TaskLedger:
             self._rows += [row._replace(state="retried"), TaskRow(row.task, row.attempt + 1, 0, "pending")]
         self.counts = self.counts._replace(failed=self.counts.failed - len(failed))
 
-    def is_last_retry(self, row: TaskRow) -> bool:
-        """Return True if a pending attempt follows a failure, and no retry is left after it."""
-        return row.node is not None and row.failures >= self._retries
+    def is_last_retry(self, attempt: TaskRow | Attempt) -> bool:
+        return 0 < self._retries <= attempt.failures
 
     def _finish(self, slot: Slot, attempt: Attempt, result: TaskResult) -> TaskState:
         if result.returned:

@@ -14,6 +14,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
@@ -230,10 +231,16 @@ def _is_wanted(owner: Owner, job: Job) -> bool:
 
 
 def _awaits_only_dependencies(owner: Owner, jobs: list[Job]) -> bool:
-    """No job's timeout is running, and `after` holds one back. DependencyLaws checks that its wait is justified."""
+    """No job's timeout is running, and one is waiting for a dependency that the rollout itself is not holding back."""
     awaited = {job.name: job.since for job in owner.status.rollout.awaited}
-    is_gated = any(job.name in awaited and is_waiting_for_job(job) for job in jobs)
+    held = {(job.spec.role, job.spec.entry) for job in jobs if job_display_name(job.name) in _held(owner)}
+    gated = (job for job in jobs if job.name in awaited and is_waiting_for_job(job))
+    is_gated = any(held.isdisjoint((job.spec.role, name) for name in job.spec.after) for job in gated)
     return is_gated and all(since is None for since in awaited.values())
+
+
+def _held(owner: Owner) -> tuple[str, ...]:
+    return owner.status.held if isinstance(owner, Bundle) else ()
 
 
 def _is_untried(owner: Owner, jobs: list[Job]) -> bool:

@@ -63,6 +63,7 @@ class ReportSection(NamedTuple):
     title: str
     rows: tuple[tuple[Cell, ...], ...]
     printed: str
+    header: tuple[str, ...] = ()
 
 
 class Condition(NamedTuple):
@@ -247,7 +248,8 @@ def _report_section(section: Section) -> ReportSection:
     if section.is_output:
         return ReportSection(section.id, section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
-    return ReportSection(section.id, section.title, tuple(tuple(map(_cell, row)) for row in rows), "")
+    header = tuple(next(rows)) if section.has_header else ()
+    return ReportSection(section.id, section.title, tuple(tuple(map(_cell, row)) for row in rows), "", header)
 
 
 def _cell(text: str) -> Cell:

@@ -23,9 +23,10 @@ def facts(job: Job) -> Iterator[Fact]:
 def sections(tx: Tx, job: Job) -> Iterator[Section]:
     if job.spec.after:
         rows = (_dependency_row(job, other) for other in read_dependencies(job, Reader(tx, 0.0)))
-        yield Section("after", "Dependencies", (("JOB", "UNTIL", "STATE"), *rows))
+        yield Section("after", "Dependencies", (("JOB", "UNTIL", "STATE"), *rows), has_header=True)
     if members := _gang_members(tx, job):
-        yield Section("gang", "Gang", (("RANK", "JOB", "PHASE", "NODE", "ATTEMPT"), *map(_member_row, members)))
+        header = ("RANK", "JOB", "PHASE", "NODE", "ATTEMPT")
+        yield Section("gang", "Gang", (header, *map(_member_row, members)), has_header=True)
 
 
 def _gang_members(tx: Tx, job: Job) -> list[Job]:

@@ -55,6 +55,8 @@ class Section(NamedTuple):
     rows: tuple[Row, ...]
     is_output: bool = False
     """True if the rows are program output, which must be shown verbatim."""
+    has_header: bool = False
+    """True if the first row names the columns."""
 
 
 class Fact(NamedTuple):

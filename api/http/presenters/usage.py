@@ -44,4 +44,6 @@ def usage_section(tx: Tx, job: Job) -> Section:
     ]
     if gpu_milli := sum(ask.count * ask.units for ask in asks_of(job.spec) if ask.kind == GPU):
         rows.append(("GPU", f"{format_milli(gpu_milli)} gpu", format_gpu(used) or "-", "-"))
-    return Section("usage", "Usage" if count == 1 else f"Usage (average of {count} instances)", tuple(rows))
+    return Section(
+        "usage", "Usage" if count == 1 else f"Usage (average of {count} instances)", tuple(rows), has_header=True
+    )

@@ -6,15 +6,18 @@ import sqlite3
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from rmctl.api.agents.reports import SlotUpdate
 from rmctl.api.http.resources.deletions import still_deleting
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.task_report import TaskResult
 from rmctl.store import queue, tasks
 from rmctl.store.capacity import capacity_audit
 from rmctl.store.capacity.slot_numbers import SLOT_GAP
@@ -182,6 +185,20 @@ def test_broken_nodes_do_not_use_up_the_retries(fleet: ArrayFleet, broken: str, 
     assert [row.state for row in fleet.rows()] == ["completed"] * 8
 
 
+def test_last_retries_that_a_slot_returns_still_avoid_the_broken_node(fleet: ArrayFleet) -> None:
+    fleet.join("c", vcpu=1)
+    fleet.hold_tasks()
+    fleet.submit({"total": 4, "retries": 1})
+    while failing := [row.task for row in fleet.rows() if (row.state, row.node) == ("running", "a")]:
+        fleet.finish(failing[0], 1)
+    fleet.finish(next(row.task for row in fleet.rows() if row.state == "running"))
+    (slot,) = fleet.agents["c"].slots.values()
+    returned = tuple(TaskResult(task.index, task.attempt, returned=True) for task in slot.remaining[1:])
+    fleet.facts.report_all([SlotUpdate("c", replace(slot.progress, results=returned))])
+    fleet.advance(31, step=31)
+    assert (len(returned), fleet.slot_nodes()) == (2, ["c"])
+
+
 def test_the_only_slot_leaves_a_broken_node_for_the_last_retries(fleet: ArrayFleet) -> None:
     fleet.hold_tasks()
     fleet.submit(2, count=1)
@@ -195,6 +212,6 @@ def test_an_array_says_which_node_gets_no_last_retries_and_ends_if_all_are_broke
     fleet.hold_tasks()
     fleet.submit({"total": 2 * len(fleet.agents), "retries": 1})
     fleet.finish(next(row.task for row in fleet.rows() if row.node == "c"), 1)
-    assert fleet.condition(ARRAY)[1] == "is running its tasks; last retries are avoiding c, where tasks have failed"
+    assert fleet.condition(ARRAY)[1] == "is running its tasks (last retries are avoiding c, where tasks have failed)"
     fail_on(fleet, *fleet.agents)
     assert (fleet.get(ARRAY).status.phase, set(fleet.results())) == ("dropped", {("failed", 2, "exit 1")})

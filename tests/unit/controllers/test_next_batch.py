@@ -185,3 +185,11 @@ def test_node_that_never_ran_the_first_version_does_not_block_the_second() -> No
     assert not stage.progress.is_active
     assert stage.change().run() == ("a", "b")
     assert stage.crash("a").ready("b").run() == ("c",)
+
+
+def test_a_primary_that_is_waiting_for_a_dependency_does_not_hold_back_its_backup() -> None:
+    """The dependency's primary is updated only after every backup, so all three would wait forever."""
+    stage = RolloutStage.of("web/w app/a app/b").set("b", backup=True).change()
+    stage.set("a", state="busy", gated=True)
+    assert stage.run() == ("b",)
+    assert stage.ready("b").run() == ("w",)

@@ -5,6 +5,8 @@ A broken node fails each task within moments, so its slots are always the first 
 
 from __future__ import annotations
 
+from itertools import chain
+
 from rmctl.controllers.kinds.job import queueing
 from rmctl.controllers.kinds.job.array.placing import excluding, further_slot_request
 from rmctl.controllers.kinds.job.array.state import ArrayState
@@ -14,13 +16,12 @@ from rmctl.resources.model import updated
 
 
 def find_failing_nodes(array: ArrayState) -> None:
-    """Record the nodes on which tasks fail, for as long as the last retry of any task is pending.
+    """Record the nodes on which tasks fail, for as long as the last retry of any task has yet to start.
 
     If no other node can run a task, the nodes that were the last to fail are trusted again.
     """
-    retries = [row for row in array.view.requeued if row.node] if array.may_assign else []
-    reported = (*array.progress.failing_nodes, *(row.node for row in retries if row.node))
-    failing = list(dict.fromkeys(reported)) if any(map(array.ledger.is_last_retry, retries)) else []
+    reported = (*array.progress.failing_nodes, *(row.node for row in array.view.requeued if row.node))
+    failing = list(dict.fromkeys(reported)) if reported and array.may_assign and _has_last_retries(array) else []
     if failing:
         active = {slot.node for slot in array.slots.values() if slot.state in ("placed", "open")}
         usable = {name for name in active if array.view.job.node(name).connected}
@@ -31,6 +32,12 @@ def find_failing_nodes(array: ArrayState) -> None:
             failing.pop()
     if tuple(failing) != array.progress.failing_nodes:
         array.progress = updated(array.progress, failing_nodes=tuple(failing))
+
+
+def _has_last_retries(array: ArrayState) -> bool:
+    """A slot may still return any task of its batch except the first."""
+    returnable = (attempt for slot in array.slots.values() for attempt in slot.attempts[1:])
+    return any(map(array.ledger.is_last_retry, chain(array.view.requeued, returnable)))
 
 
 def _fits_elsewhere(array: ArrayState, failing: list[str]) -> bool:

@@ -15,6 +15,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobStatus, Phase, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.values import changed
 
 STATUS_INTERVAL_SECONDS = 1.0
@@ -110,7 +111,7 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     if any(not view.node(node).silent for node in running):
         note = f"; some are on {silence}" if silence else ""
         if failing := array.progress.failing_nodes:
-            note += f"; last retries are avoiding {', '.join(failing)}, where tasks have failed"
+            note = f" (last retries are avoiding {abridged(failing, 3)}, where tasks have failed){note}"
         activity = "is running its tasks" if array.job.spec.active else "is finishing its running tasks"
         ready = condition("Ready", True, "Running", activity + note)
     elif silence:

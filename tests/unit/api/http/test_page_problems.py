@@ -13,6 +13,8 @@ from rmctl.controllers.fleet.status_index import StatusEntry
         ("bundle", "RollingOut", False, False),
         ("bundle", "RollingOut", True, True),
         ("job", "Busy", False, False),
+        ("job", "WaitingForJob", False, False),
+        ("job", "WaitingForJob", True, True),
         ("job", "LastReady", False, True),
     ],
 )
