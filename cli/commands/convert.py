@@ -49,6 +49,7 @@ def _compact(value: Any) -> Any:
     """Mark the short lists and mappings of plain values, so that each is printed on one line."""
     if not isinstance(value, dict | list):
         return value
+    compact: CommentedMap | CommentedSeq
     if isinstance(value, dict):
         items, compact = list(value.values()), CommentedMap((key, _compact(item)) for key, item in value.items())
     else:

@@ -64,7 +64,9 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     conversion = Conversion(
         name, document, project.directory, bundle.secret_name, bundle.secret_values, (), dict(_origins(bundle))
     )
-    findings = dict.fromkeys([*bundle.findings, *(_validate(bundle, conversion) if bundle.jobs else ())])
+    unused = _unmounted_secrets(bundle)
+    findings = dict.fromkeys(finding for finding in bundle.findings if finding.path[:2] not in unused)
+    findings |= dict.fromkeys(_validate(bundle, conversion) if bundle.jobs else ())
     return replace(conversion, findings=tuple(sorted(findings, key=lambda finding: finding.location)))
 
 
@@ -138,6 +140,12 @@ def _origins(bundle: BundleDraft) -> Iterator[tuple[str, tuple[Location, KeyPath
         settings[f"spec.jobs[{index}]"] = job.service
         settings |= {f"spec.jobs[{index}].{path}": setting for path, setting in job.origins.items()}
     return ((path, (setting.node.location, setting.path)) for path, setting in settings.items())
+
+
+def _unmounted_secrets(bundle: BundleDraft) -> set[KeyPath]:
+    """Return the secrets that only a build or a skipped service uses, whose problems do not matter."""
+    mounted = {item["source"].scalar.value for job in bundle.jobs.values() for item in job.service["secrets"].children}
+    return {secret.path for secret in bundle.document["secrets"].children if secret.key not in mounted}
 
 
 def _validate(bundle: BundleDraft, conversion: Conversion) -> list[Finding]:

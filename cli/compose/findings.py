@@ -27,7 +27,7 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True)
 class Finding:
-    """A warning or an error. `message` never quotes a value from an env file or the shell."""
+    """A warning or an error. `message` never quotes a password."""
 
     severity: Severity
     location: Location

@@ -211,4 +211,5 @@ def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[Finding]:
 
 def _has_effect(setting: Setting, defaults: tuple[str | bool, ...]) -> bool:
     value = plain(setting.node)
-    return not any(type(value) is type(default) and value == default for default in (None, "", [], {}, *defaults))
+    harmless: tuple[object, ...] = (None, "", [], {}, *defaults)
+    return not any(type(value) is type(default) and value == default for default in harmless)

@@ -61,6 +61,7 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
         ),
         ("extra_hosts: ['node:host-gateway']", {"container": {"extraHosts": {"node": "host-gateway"}}}),
         ("hostname: www", {"container": {"hostname": "www", "aliases": ["www"]}}),
+        ("network_mode: ''\ncontainer_name: www", {"container": {"aliases": ["www"]}}),
         ("network_mode: host\ncontainer_name: www", {"container": {"network": "host"}}),
         (
             "ports: ['80:81', '127.0.0.1:53:53/udp', '[::]:80:81', '90-91:90-91']",
@@ -174,6 +175,12 @@ def test_a_service_keeps_every_host_name(shop: Shop) -> None:
             "depends_on: {db: {condition: service_started, restart: true}}",
             DB,
             "warning 4 services.web.depends_on.db.restart: ignored",
+        ),
+        ("links: [db]\nnetwork_mode: bridge", DB, "warning 4 services.web.links: has no host name"),
+        (
+            "build: {context: ., secrets: [a, b]}",
+            "secrets: {a: {external: true}, b: {file: missing}}",
+            "warning 4 services.web.build: ignored",
         ),
         ("scale: 0", DB, "warning 4 services.web.scale: the service is skipped"),
     ],
