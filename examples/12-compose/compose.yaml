@@ -26,7 +26,7 @@ services:
       RESET_TOKEN: ${RESET_TOKEN:-change-me}
     volumes: ["./count.sh:/srv/cgi-bin/count:ro", "data:/data"]
     healthcheck:
-      test: nc -z localhost 80
+      test: netstat -ltn | grep -q :80
       interval: 2s
 
 volumes:

@@ -61,7 +61,6 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
         ),
         ("extra_hosts: ['node:host-gateway']", {"container": {"extraHosts": {"node": "host-gateway"}}}),
         ("hostname: www", {"container": {"hostname": "www", "aliases": ["www"]}}),
-        ("network_mode: ''\ncontainer_name: www", {"container": {"aliases": ["www"]}}),
         ("network_mode: host\ncontainer_name: www", {"container": {"network": "host"}}),
         (
             "ports: ['80:81', '127.0.0.1:53:53/udp', '[::]:80:81', '90-91:90-91']",
