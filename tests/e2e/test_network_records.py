@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from anyio import to_thread
 
 from rmctl.agent.containers.addresses import Endpoint
 from rmctl.agent.containers.engine import Engine, EngineError
@@ -17,12 +18,18 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
 from rmctl.agent.errors import NO_SUBNET, JobRejected
 from rmctl.agent.jobs import networks
+from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.jobs.networks import PrivateNetworks
 from rmctl.agent.start_request import PrivateNetwork, StartRequest
+from rmctl.resources.records.effect import Applied, Deferred
+from tests.support import container_engine
+from tests.support.agent_world import World, attempt
 from tests.support.container_nodes import IMAGE, NETWORK_PROGRAMS, ContainerNode, a_container_node
+from tests.support.waiting import until
 from tests.unit.agent.orders import an_order
 
 pytestmark = [pytest.mark.needs(*NETWORK_PROGRAMS), pytest.mark.anyio]
+world = container_engine.world
 FIRST, SECOND = "198.19.250.0/24", "198.19.251.0/24"
 RANGE = IPv4Network("198.19.250.0/23")
 DB, WEB = IPv4Address("198.19.250.2"), IPv4Address("198.19.250.3")
@@ -168,6 +175,41 @@ async def test_a_network_without_a_record_is_replaced_once_its_containers_are_go
             await agent.start(a_request("web"))
         engine.remove_container("user")
     assert await agent.start(a_request("web")) == web
+
+
+async def test_an_address_has_one_instance_and_a_stopped_replica_loses_its_network(node, world: World) -> None:
+    settings = {"engine": f"unix:{node.socket}"}
+    job = world.job(image=IMAGE, command=["sleep", "1000"], network="private", hostNames={"web": ["web"]})
+    second = attempt(job, 2)
+    world.claim(second, "node-a")
+    agent = await world.agent(
+        first="from rmctl.agent.jobs import networks; networks.REMOVAL_INTERVAL_SECONDS = 0.1", **settings
+    )
+    assert isinstance(await world.send(job), Applied)
+    await world.state(job, "ready")
+    deferred = await world.send(second)
+    assert (type(deferred), "still using the job's address" in str(deferred)) == (Deferred, True)
+    assert len(node.networks()) == 1
+    await world.stop(job, grace=0)
+    await to_thread.run_sync(until, lambda: not node.networks())
+
+    await agent.kill()
+    with Engine(node.socket) as engine:
+        engine.create_network("left-over", FIRST, "198.19.250.1", {"rmctl.agent": str(agent.data)})
+    await world.agent(**settings)
+    await to_thread.run_sync(until, lambda: not node.networks())
+
+
+async def test_a_container_with_gpus_joins_its_network_through_podmans_native_api(node, tmp_path: Path) -> None:
+    endpoint = await Agent(node, tmp_path).start(a_request("web"))
+    settings = settings_of(an_order(command=("sleep", "1000")), {}, [], node.address, endpoint=endpoint)
+    settings["HostConfig"]["DeviceRequests"] = []
+    with Engine(node.socket) as engine:
+        engine.create_container("user", settings | {"Image": IMAGE, "StopTimeout": 0})
+        engine.start_container("user")
+        script = "cat /sys/class/net/eth0/address; grep sql /etc/hosts; nslookup -type=a web. | grep 'Address: '"
+        output = b"".join(data for _, data in engine.execute("user", ["sh", "-c", script])).decode()
+    assert output.split() == ["02:42:c6:13:fa:03", str(DB), "sql", "Address:", str(WEB)]
 
 
 def test_purging_a_directory_needs_no_network(node, tmp_path: Path) -> None:

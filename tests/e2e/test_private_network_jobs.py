@@ -59,13 +59,19 @@ def test_unpublished_ports_are_probed_across_an_agent_restart_and_added_jobs_are
     assert [fetch(fleet, "shop/web", host) for host in ("sql", "cache")] == ["db", "cache"]
     assert status(fleet, "shop/primary/web", "instanceId") == instance
 
-    host = fleet.hosts["a"]
-    assert host.run("busybox", "ip", "link", "set", "podman1", "address", "02:00:00:00:00:01").returncode == 0
-    assert host.run("timeout", "15", "busybox", "wget", "-qO-", "10.213.0.3").stdout == "web\n", "stale ARP entry"
     assert "no route" not in (fleet.directory / "agent.log").read_text()
 
     assert fleet.rmctl("exec", "shop/web", "--", "rm", "index.html").code == 0
     until(lambda: "returned HTTP 404" in fleet.rmctl("describe", "job/shop/primary/web").out)
+
+
+def test_a_container_notices_that_its_gateway_has_a_new_mac_address(fleet: ContainerFleet) -> None:
+    """With an older netavark, the address can change whenever another container stops."""
+    fleet.agent("a")
+    apply(fleet, "shop", httpd("web"))
+    for address in ("02:00:00:00:00:01", "02:00:00:00:00:02"):
+        assert fleet.hosts["a"].run("busybox", "ip", "link", "set", "podman1", "address", address).returncode == 0
+        assert "Connection refused" in fleet.rmctl("exec", "shop/web", "--", "timeout", "12", "wget", "10.213.0.1").err
 
 
 def test_names_resolve_and_replicas_are_isolated_on_an_engine_without_dns() -> None:
