@@ -429,10 +429,10 @@ def _container(command: StartJob) -> wire.Container:
 
 def _container_options(container: Container) -> wire.ContainerOptions:
     return wire.ContainerOptions(
-        hostname=container.hostname,
+        hostname=container.hostname or "",
         extra_hosts=container.extra_hosts,
         dns=container.dns,
-        shm_mib=container.shm_mib,
+        shm_mib=container.shm_mib or 0,
         tmpfs=container.tmpfs,
         ulimits={name: wire.Ulimit(soft=limit.soft, hard=limit.hard) for name, limit in container.ulimits.items()},
         sysctls=container.sysctls,
@@ -441,7 +441,7 @@ def _container_options(container: Container) -> wire.ContainerOptions:
         no_new_privileges=container.no_new_privileges,
         read_only=container.read_only,
         init=container.init,
-        stop_signal=container.stop_signal,
+        stop_signal=container.stop_signal or "",
     )
 
 
