@@ -13,6 +13,7 @@ from rmctl.api.agents.reports import Welcomed
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import (
     Command,
+    ForgetJob,
     Handover,
     PullImage,
     RunTasks,
@@ -35,11 +36,13 @@ from rmctl.resources.records.effect import (
 )
 from rmctl.resources.records.task_report import SlotProgress
 from tests.simulation import slots
+from tests.simulation.compose_features import PERMISSION
 from tests.simulation.environment import Simulated
 from tests.simulation.images import MISSING_IMAGE
 from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
 from tests.simulation.network import Ack, Beat, Link, Result, Session
 from tests.simulation.scheduler import FairLock
+from tests.simulation.volumes import HEARTBEATS_PER_CHECK, VolumeCheck
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -62,6 +65,9 @@ class SimAgent:
         address = address or f"10.0.0.{ord(name[-1])}"
         drivers = (Driver("process"), Driver("batch"), Driver("container"))
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
+        if world.profile.compose:
+            drivers = (*drivers, Driver("container-options"))
+            self.inventory = replace(self.inventory, drivers=drivers, allowed=(PERMISSION,) if world.nodes else ())
         self.polls_notices = False
         self._notice: wire.Notice | None = None
         self.token = token or f"join-{name}"
@@ -206,6 +212,7 @@ class SimAgent:
             credential=self.credential,
             join_token=self.token,
             report_seq=self._last,
+            kept=self.machine.volumes.list_all(),
             uptime=1 + self.world.scheduler.monotonic,
             progress={facts.id: progress for facts in instances if (progress := self._progress_of(facts))},
         )
@@ -242,6 +249,8 @@ class SimAgent:
                 seq, next_heartbeat = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
                 beats.send(seq, scheduler.monotonic)
                 session.send_up(Beat(seq))
+                if seq % HEARTBEATS_PER_CHECK == 0 and (volumes := self.machine.volumes.list_all()):
+                    session.send_up(VolumeCheck(volumes))
             if self._notice is not notice:
                 notice = self._notice
                 session.send_up(notice)
@@ -255,6 +264,8 @@ class SimAgent:
         self._results.clear()
         for instance in welcome.superseded:
             self._stop(instance, SUPERSEDED_GRACE_SECONDS)
+        for volume in welcome.stale_directories:
+            self.machine.volumes.remove(volume.uid)
         self.connected_at = self.world.scheduler.monotonic
 
     def _dispatch(self, session: Session, message: object) -> None:
@@ -269,6 +280,8 @@ class SimAgent:
                 self.world.watcher.sent(command)
                 self._in_flight += 1
                 self.environment.spawn(f"slots-{command.effect[-9:]}", lambda: self._command_slots(session, command))
+            case ForgetJob(job_uid=volume_id):
+                self.machine.volumes.remove(volume_id)
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
                 pulled = self.machine.images.pull(pull.image, always=pull.always) if pull.image else Applied("")
@@ -481,6 +494,10 @@ class SimAgent:
         return process.fenced and self.machine.fence_at <= self.world.scheduler.monotonic
 
     def _fork(self, process: Process) -> ApplyResult:
+        if not self.machine.volumes.prepare(process.command):
+            del self.machine.processes[process.facts.id]
+            self.world.watcher.ended(process)
+            return Deferred("a deleted volume with the same name is still in use", RETRY_SECONDS)
         self.world.forking(self, process.command)
         self.machine.fork(process, self.world.next_pid())
         return Applied(process.facts.id)

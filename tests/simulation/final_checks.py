@@ -135,7 +135,7 @@ class FinalChecks:
                 yield f"{row.kind}/{row.name} has failed {row.errors} times"
         for resource in stored:
             yield from self._explained(resource)
-            if isinstance(resource, Job) and not any(laws.explains(resource) for laws in self._world.batch_laws):
+            if isinstance(resource, Job) and not any(laws.explains(resource) for laws in self._world.feature_laws):
                 running = [instance for instance, uid in alive.items() if uid == resource.uid]
                 yield from _job(resource, running, {node.name for node in self._world.nodes})
             yield from self._open_decisions(tx, server, resource)
@@ -153,7 +153,7 @@ class FinalChecks:
         yield from self._world.machines.laws.leftovers(tx)
         if self._world.watcher.clouds is not None:
             yield from self._world.watcher.clouds.leftovers()
-        for laws in self._world.batch_laws:
+        for laws in self._world.feature_laws:
             yield from laws.leftovers(tx)
         yield from self._ledger(tx)
         yield from self._view(tx, server)

@@ -1,4 +1,4 @@
-"""The base class for a set of invariants that the watcher checks in the `batch` profile."""
+"""The base class for a set of invariants that the watcher checks in the `batch` or `compose` profile."""
 
 from __future__ import annotations
 
@@ -36,6 +36,9 @@ class Laws:
 
     def task_ended(self, slot: Process, result: TaskResult) -> None:
         """Called when a task has ended, whether or not the server will learn of it."""
+
+    def volume_removed(self, volume_id: str) -> None:
+        """Called when an agent has removed a bundle volume."""
 
     def explains(self, job: Job) -> bool:
         """Return True if the job may stay in its current state forever, although the final checks would object."""

@@ -14,6 +14,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import NODE_SHUTDOWN, ExitCause
 from tests.simulation.images import MISSING_IMAGE, ImageCache
 from tests.simulation.output import Output
+from tests.simulation.volumes import SimVolumes
 
 if TYPE_CHECKING:
     from tests.simulation.slots import SimSlot
@@ -87,6 +88,7 @@ class Machine:
         self.processes: dict[str, Process] = {}
         self.fence_at = 0.0
         self.images = ImageCache(world)
+        self.volumes = SimVolumes(self)
         self._changed = changed
         self._clock = world.scheduler
 

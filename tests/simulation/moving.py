@@ -87,11 +87,11 @@ class Movers:
 
         self._write(abort)
 
-    def drain(self) -> None:
-        """Drain one or two nodes. A forced drain with a zero timeout evicts their jobs."""
+    def drain(self, nodes: Sequence[str] = ()) -> None:
+        """Drain these nodes, or one or two random ones. A forced drain with a zero timeout evicts their jobs."""
         pick = self._random.choice
         names = [node.name for node in self._world.nodes]
-        nodes = self._random.sample(names, min(pick([1, 1, 2]), len(names)))
+        nodes = nodes or self._random.sample(names, min(pick([1, 1, 2]), len(names)))
         document: Document = {"timeoutMs": pick(DRAIN_MS), "whenEmpty": pick(["keep", "terminate"])}
         if self._random.random() < 0.3:
             document |= {"force": True, "reason": "the disk fails", "timeoutMs": pick([0, *DRAIN_MS])}

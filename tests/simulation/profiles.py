@@ -110,6 +110,8 @@ class Profile:
     """Whether the workload is drawn from features.py instead of `operations`."""
     batch: bool = False
     """Whether a `mixed` workload also has the batch features of batch_features.py."""
+    compose: bool = False
+    """Whether a `mixed` workload also has the features of compose_features.py."""
     varied: bool = True
     """Whether the run also uses templates, reservations, schedules and webhooks, and replays placements at the end."""
 
@@ -304,6 +306,14 @@ PROFILES = {
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
             settle_seconds=400.0,
             batch=True,
+            **MIXED,
+        ),
+        Profile(
+            "compose",
+            Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
+            settle_seconds=400.0,
+            capacity_milli=10_000,
+            compose=True,
             **MIXED,
         ),
         Profile(

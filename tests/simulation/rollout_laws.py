@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
-from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.job_entry import Container, JobEntry
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.effect import EffectRecord
@@ -163,7 +163,7 @@ class RolloutLaws:
             return
         entries = {entry.job_name: entry for entry in owner.spec.jobs}
         for pin in owner.status.images:
-            key = _pin_key(owner.uid, entries[pin.entry], owner.spec.restarted_at)
+            key = _pin_key(owner.uid, entries[pin.entry], owner.spec)
             if pin.restarted_at != owner.spec.restarted_at:
                 self._pins.pop(key, None)  # the entry's only job was restarted
             elif pin.digest != self._pins.get(key):
@@ -186,7 +186,7 @@ class RolloutLaws:
         job = self._world.watcher.jobs.get(command.uid)
         if job is None or job.spec.image is None:
             return
-        key = _pin_key(job.owner or "", job.spec, job.spec.restarted_at)
+        key = _pin_key(job.owner or "", job.spec, job.spec)
         pinned = self._pins.get(key)
         if pinned is not None and key in earlier:
             self._world.counts["starts with a pinned digest"] += 1
@@ -263,7 +263,9 @@ def _is_outdated(owner: Owner, job: Job) -> bool:
     return (job.spec.parameters, job.spec.image) != (entry.parameters, entry.image)
 
 
-def _pin_key(owner: str, work: JobEntry | JobSpec, restarted_at: float | None) -> tuple[object, ...]:
-    """Identifies a version by the fields that features.py changes."""
+def _pin_key(owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec) -> tuple[object, ...]:
+    """Identifies a version by the fields that the features change."""
     fields = (work.image, canonical(work.parameters), bool(work.secret_env), work.requirements.required_capacity)
-    return owner, *fields, restarted_at
+    entry = work.entry if isinstance(work, JobSpec) else work.job_name
+    container = work.container or Container()
+    return owner, entry, *fields, tuple(container.volumes), container.cap_add, spec.network, spec.restarted_at

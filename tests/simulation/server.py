@@ -7,9 +7,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rmctl.api.agents.messages import Hello, parse_notice
+from rmctl.api.agents.messages import Hello, JobDirectory, parse_notice
 from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
-from rmctl.api.agents.service import follow_servers
+from rmctl.api.agents.service import follow_servers, forget_command
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers.agents import AgentDriver, Connections
@@ -27,6 +27,7 @@ from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
 from tests.simulation.scheduler import FairLock, SimSignal
+from tests.simulation.volumes import VolumeCheck
 from tests.support.agent_facts import UnbatchedFacts, hurry
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ class SimServer:
             scheduling=self.world.machines.scheduling,
             membership=self.membership,
         )
-        self.facts = UnbatchedFacts(self.store, machine_token=join_token)
+        self.facts = UnbatchedFacts(self.store, self._forget_volume, machine_token=join_token)
         if self.world.cluster is None:
             self.store.subscribe(self.world.watcher.follow)
         else:
@@ -110,6 +111,11 @@ class SimServer:
         self.world.server = self
         if self.world.cluster is not None:
             self.world.cluster.servers.append(self)
+
+    def _forget_volume(self, node: str, directory: JobDirectory) -> None:
+        """Simulated machines have volumes, but no job directories."""
+        if directory.volume:
+            self.connections.notify(node, forget_command(directory))
 
     def stop(self) -> None:
         """Stop in the same order as the real server. Runs as a task of the process."""
@@ -202,6 +208,9 @@ class SimServer:
             case Beat():
                 self.facts.heartbeats((name,))
                 session.send_down(message)
+            case VolumeCheck(volumes=volumes):
+                for volume in self.facts.find_stale_directories(volumes):
+                    session.deliver(forget_command(volume))
             case SlotProgress():
                 self._store(SlotUpdate(name, message))
             case (int(seq), instance, progress):

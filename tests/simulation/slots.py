@@ -62,7 +62,7 @@ class SimSlot:
 
     def _start(self, task: Task) -> None:
         script = self._process.command.spec.parameters
-        for laws in self._agent.world.batch_laws:
+        for laws in self._agent.world.feature_laws:
             laws.task_starting(self._process, task)
         self.task, self._began = task, self._clock.monotonic
         fails = task.index == script.get("fails") or (task.index == script.get("flaky") and task.attempt == 1)
@@ -80,7 +80,7 @@ class SimSlot:
         times = {"started_at": self._agent.machine.now() - seconds, "ran_seconds": seconds}
         result = TaskResult(task.index, task.attempt, code=code, signal=signal, cause=cause, **times)
         self.progress = replace(self.progress, results=(*self.progress.results, result))
-        for laws in self._agent.world.batch_laws:
+        for laws in self._agent.world.feature_laws:
             laws.task_ended(self._process, result)
 
 
@@ -113,7 +113,7 @@ def _start_slot(agent: SimAgent, start: StartJob, order: SlotCommand, *, is_stop
         slot.progress = replace(slot.progress, rejection=rejection)
         machine.become(process, state="exited", reason="the node rejected it")
         return
-    for laws in world.batch_laws:
+    for laws in world.feature_laws:
         laws.forking(agent, command)
     machine.fork_slot(process, world.next_pid())
     assert order.batch is not None

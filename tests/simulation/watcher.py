@@ -91,7 +91,7 @@ class Watcher:
         moving = self._moving()
         self._follow(notifications)
         self._follow_commands(notifications)
-        for laws in self._world.batch_laws:
+        for laws in self._world.feature_laws:
             laws.committed(notifications)
         if any(
             isinstance(note, ResourceWritten | ResourceDeleted) and isinstance(note.resource, Node)
@@ -148,7 +148,7 @@ class Watcher:
                     self._released(allocation)
                 case _:
                     pass
-            for laws in self._world.batch_laws:
+            for laws in self._world.feature_laws:
                 laws.notified(note)
 
     def _written(self, resource: Resource[Any, Any]) -> None:

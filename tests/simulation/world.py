@@ -19,6 +19,7 @@ from tests.simulation.agent import SimAgent
 from tests.simulation.batch_mix import LAWS, BatchMix
 from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.cluster import Cluster
+from tests.simulation.compose_mix import COMPOSE_LAWS, ComposeMix
 from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
 from tests.simulation.faults import Faults
@@ -77,8 +78,10 @@ class World:
         self.registry = Registry()
         self.client = Client(self)
         mix = BatchMix if self.profile.batch else CloudMix if self.profile.cloud else Mix
+        mix = ComposeMix if self.profile.compose else mix
         self.mix = mix(self) if self.profile.mixed else None
-        self.batch_laws = [laws(self) for laws in LAWS] if self.profile.batch else []
+        feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
+        self.feature_laws = [laws(self) for laws in feature_laws]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
@@ -270,7 +273,7 @@ class World:
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         self.counts["starts"] += 1
         self.watcher.forking(agent, command)
-        for laws in self.batch_laws:
+        for laws in self.feature_laws:
             laws.forking(agent, command)
 
     def ended(self, process: Process) -> None:

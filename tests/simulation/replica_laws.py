@@ -1,0 +1,137 @@
+"""The invariants of private networks, bundle volumes and container permissions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import ResourceWritten
+from tests.simulation.laws import Laws
+
+if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
+    from tests.simulation.world import World
+
+
+class _LossAware(Laws):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.written_off: set[str] = set()
+        """The instances that were on a node while it was lost. They may be running without the server's consent."""
+
+    def notified(self, note: object) -> None:
+        if (
+            isinstance(note, ResourceWritten)
+            and isinstance(node := note.resource, Node)
+            and node.status.phase == "lost"
+        ):
+            claims = self.world.watcher.allocations.values()
+            self.written_off |= {claim.instance for claim in claims if claim.node == node.name}
+
+
+class PrivateNetworkLaws(_LossAware):
+    """The jobs that share a replica's network or volumes never run on two nodes at once, unless one node was lost."""
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        spec = command.spec
+        if not spec.shares_replica or command.instance in self.written_off:
+            return
+        for process in (process for node in self.world.nodes if node is not agent for process in node.machine.alive()):
+            other = process.command.spec
+            shares = (spec.network and other.network) or (spec.bundle_volumes and other.bundle_volumes)
+            if shares and other.role == spec.role and process.facts.id not in self.written_off:
+                where = f"{process.command.job} is running on {process.facts.node}"
+                self.world.fail(f"a replica runs on two nodes: {command.job} starts on {agent.name}, but {where}")
+
+
+@dataclass
+class _Data:
+    """Where a volume's data is, and the instances that have written it. `reported` means that the server knows."""
+
+    node: str
+    boot: int
+    writers: set[str] = field(default_factory=set)
+    reported: bool = False
+
+
+class VolumeLaws(_LossAware):
+    """Data neither moves nor disappears unless its node is declared lost or its name is removed; then none remains.
+
+    The server cannot protect data that it has not heard of by the time that the node is lost, or rebooted.
+    """
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._data: dict[str, _Data] = {}
+        self._abandoned: set[tuple[str, str]] = set()
+        """(volume ID, node) for the data that was on a node when an operator declared it lost."""
+        self._deleted: set[str] = set()
+
+    def notified(self, note: object) -> None:
+        super().notified(note)
+        match note:
+            case ResourceWritten(resource=Bundle() as bundle):
+                wanted = () if bundle.deleting else bundle.spec.volumes
+                volumes = (item for data in bundle.status.data.values() for item in data.volumes.items())
+                self._deleted |= {volume_id for name, volume_id in volumes if name not in wanted}
+            case ResourceWritten(resource=Job(status=status)) if status.started_at is not None:
+                for data in self._data.values():
+                    data.reported |= status.instance_id in data.writers
+            case ResourceWritten(resource=Node() as node) if node.status.given_up:
+                self._abandoned |= {(key, node.name) for key, data in self._data.items() if data.node == node.name}
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        spec = command.spec
+        own = [f"{command.job_uid}.{name}" for name in spec.own_volumes] if spec.shares_replica else []
+        for volume_id in () if command.instance in self.written_off else (*spec.volume_ids.values(), *own):
+            data = self._data.get(volume_id)
+            if data is not None and data.node != agent.name and not self._may_be_lost(volume_id, data):
+                self.world.fail(f"{command.job} starts on {agent.name}, but its data is on {data.node}")
+            if data is None or data.node != agent.name:
+                data = self._data[volume_id] = _Data(agent.name, agent.machine.boot)
+                self._abandoned.discard((volume_id, agent.name))
+            data.writers.add(command.instance)
+
+    def _may_be_lost(self, volume_id: str, data: _Data) -> bool:
+        is_cut_off = data.writers <= self.written_off or self.world.node(data.node).machine.boot != data.boot
+        return (volume_id, data.node) in self._abandoned or (is_cut_off and not data.reported)
+
+    def volume_removed(self, volume_id: str) -> None:
+        self.world.counts["volumes removed"] += 1
+        if volume_id not in self._deleted:
+            self.world.fail(f"volume {volume_id} was removed, although its bundle has always listed it")
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        """A deleted volume may remain only while a rollout has left jobs on an older spec."""
+        bundles = [bundle for bundle in resources.list_all(tx, "bundle") if isinstance(bundle, Bundle)]
+        jobs = self.world.watcher.jobs.values()
+        is_behind = any(bundle.status.held for bundle in bundles) or any(
+            job.status.run_fingerprint != run_fingerprint(job.spec) for job in jobs
+        )
+        listed = {
+            volume_id
+            for bundle in bundles
+            for data in bundle.status.data.values()
+            for name, volume_id in data.volumes.items()
+            if is_behind or name in bundle.spec.volumes
+        }
+        for node in self.world.nodes:
+            left = (volume.uid for volume in node.machine.volumes.list_all() if volume.uid not in listed)
+            yield from (f"volume {volume_id} is left behind on {node.name}" for volume_id in left)
+
+
+class PermissionLaws(Laws):
+    """No job runs on a node whose agent does not grant its permissions."""
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        container = command.spec.container
+        if container is not None and (missing := set(container.permissions) - set(agent.inventory.allowed)):
+            self.world.fail(f"{command.job} starts on {agent.name}, which does not allow {min(missing)}")
