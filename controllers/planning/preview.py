@@ -268,7 +268,7 @@ def _data_node(desired: ExpectedJob, change: BundleChange) -> str | None:
     job = change.jobs.get(desired.key.wire)
     replica = (other.spec for other in change.jobs.values() if other.spec.role == desired.spec.role)
     bound = (spec.data_node for spec in replica if desired.spec.shares_replica)
-    return next(filter(None, (job and job.status.data_node, *bound)), None)
+    return next(filter(None, (None if job is None else job.status.data_node, *bound)), None)
 
 
 def _placed(

@@ -66,13 +66,15 @@ def check_gang(
     reader: FleetReader, planned: PlannedFleet, members: Sequence[SiblingSpec], leader: Job | None
 ) -> Waiting | None:
     """Return what a gang that does not fit now would wait for, or None if its pool does not exist or has no `queue`."""
-    ref, spec = members[0]
+    ref, spec = members[0].ref, members[0].spec
     pool = reader.by_name(Pool, spec.pool)
     turn = None if pool is None else job_turn(reader, planned, pool, ref, spec, leader)
     if pool is None or turn is None:
         return None
     requests = [
-        request_for(*member, [other for other in members if other is not member], planned.view, now=reader.now)
+        request_for(
+            member.ref, member.spec, [other for other in members if other is not member], planned.view, now=reader.now
+        )
         for member in members
     ]
     policy = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader)).policy
