@@ -150,8 +150,10 @@ def move_request(
 
 def is_serving(job: Job) -> bool:
     """Return True if the job has a ready instance, even one started from an older spec."""
+    if job.status.phase != "running":
+        return False
     ready = conditions.find(job.status.conditions, "Ready")
-    return job.status.phase == "running" and (job.status.kept or (ready is not None and ready.status == "True"))
+    return job.status.kept or (ready is not None and ready.status == "True")
 
 
 def is_running_to_completion(job: Job) -> bool:

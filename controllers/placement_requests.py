@@ -29,7 +29,7 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
-from rmctl.placement.request import ANY_VALUE, SparePreference
+from rmctl.placement.request import ANY_VALUE, NO_FORBID, SparePreference
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -292,6 +292,8 @@ def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:
 def _forbid(spec: JobSpec, siblings: Sequence[SiblingSpec], fleet: FleetView) -> Forbid:
     """Return the primary replica's nodes, zones and clouds that the job must avoid."""
     primaries = [sibling.owner for sibling in siblings if sibling.spec.role == "primary"]
+    if not primaries:
+        return NO_FORBID
     names = {name for owner in primaries for name in fleet.nodes_of(owner)}
     nodes = [node for name in sorted(names) if (node := fleet.node(name)) is not None]
     flags = spec.forbid

@@ -60,19 +60,16 @@ def merge(old: Sequence[Condition], new: Sequence[Condition], *, generation: int
     reason.
     """
     before = {c.type: c for c in old}
-    seen: set[str] = set()
+    merged: dict[str, Condition] = {}
     for c in new:
-        if c.type in seen or not c.type or not c.reason:
+        if c.type in merged or not c.type or not c.reason:
             raise ValueError(f"condition {c.type or '(no type)'}: duplicate type, or missing type or reason")
-        seen.add(c.type)
-
-    def stamped(c: Condition) -> Condition:
         previous = before.get(c.type)
         if previous and (previous.status, previous.reason, previous.message, previous.observed_generation) == (
             c.status, c.reason, c.message, generation,
         ):  # fmt: skip
-            return previous
+            merged[c.type] = previous
+            continue
         since = previous.last_transition_time if previous and previous.status == c.status else now
-        return c.model_copy(update={"observed_generation": generation, "last_transition_time": since})
-
-    return tuple(stamped(c) for c in new)
+        merged[c.type] = c.model_copy(update={"observed_generation": generation, "last_transition_time": since})
+    return tuple(merged.values())

@@ -20,11 +20,19 @@ Columns that are not listed may have any value.
 def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:
     """Return a function that maps the statement's parameters to its scope."""
     pins = pinned_columns(element).items()
-    if element.is_update:  # a parameter that is named after a column assigns to it
-        return lambda values: {column: values[name] for column, name in pins if column not in values}
     if element.is_insert and dict(pins) == {name: name for name in element.table.c.keys()}:  # noqa: SIM118
         return lambda values: values
-    return lambda values: {column: values[name] for column, name in pins if name in values}
+    is_update = element.is_update
+
+    def read(values: Mapping[str, Any]) -> Scope:
+        scope = {}
+        for column, name in pins:  # cheaper than a comprehension, which is a call of its own
+            # In an update, a parameter that is named after a column assigns to it.
+            if column not in values if is_update else name in values:
+                scope[column] = values[name]
+        return scope
+
+    return read
 
 
 def cascades(element: Any) -> tuple[tuple[str, str, str], ...]:

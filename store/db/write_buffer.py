@@ -51,6 +51,8 @@ class WriteBuffer:
         self.sequence = count()
         """Orders this connection's writes. It is never reset."""
         self._rows: list[Row] = []
+        self._queue_start = 0
+        """The number of leading rows that are known not to be queue rows."""
         self._scopes: defaultdict[str, list[Scope]] = defaultdict(list)
         """The scopes of the rows, by table."""
         self._keys: dict[tuple[Statement, str], tuple[int, set[Hashable]]] = {}
@@ -83,11 +85,13 @@ class WriteBuffer:
     def _flush_queue(self) -> None:
         """Flush only queue rows. The queue is read between reconciles and has no foreign keys, so the rest can wait."""
         self.check()
+        recent = self._rows[self._queue_start :]
         try:
-            self._write([row for row in self._rows if row[0].table == queue.name])
+            self._write([row for row in recent if row[0].table == queue.name])
         except Exception as error:
             raise self.abort() from error
-        self._rows = [row for row in self._rows if row[0].table != queue.name]
+        self._rows[self._queue_start :] = [row for row in recent if row[0].table != queue.name]
+        self._queue_start = len(self._rows)
         self._keys = {(query, table): keys for (query, table), keys in self._keys.items() if table != queue.name}
         del self._scopes[queue.name]
 
@@ -170,6 +174,7 @@ class WriteBuffer:
 
     def _clear_rows(self) -> None:
         self._rows.clear()
+        self._queue_start = 0
         self._scopes.clear()
         self._keys.clear()
         self._parts.clear()

@@ -164,6 +164,8 @@ CONVERGE: tuple[Step, ...] = (
 
 def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the allocations of ended instances that are no longer needed after a move."""
+    if len(builder.view.allocations) == 1:  # the desired instance's
+        return builder
     keep = builder.protected_instances
     ended = _with_ended_claims(builder).ended_claims
     return builder.adding(claims=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))

@@ -53,12 +53,14 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def wanted_state(self) -> InstanceState | None:
-        return self.states.get(self.wanted)
+        return self.states.get(self.wanted) if self.states else None
 
     @property
     def wanted_claim(self) -> Allocation | None:
-        wanted = self.wanted
-        return next((claim for claim in self.view.allocations if claim.instance == wanted), None)
+        for claim in self.view.allocations:
+            if claim.instance == self.wanted:
+                return claim
+        return None
 
     @property
     def active_move(self) -> Move | None:

@@ -188,8 +188,10 @@ def leader_of(builder: DecisionBuilder) -> Place:
 
 def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     """Start the prepared instance once every member's instance is prepared."""
+    if not is_member(builder):
+        return builder
     claim, instance = builder.wanted_claim, instances.parse_id(builder.wanted)
-    if not is_member(builder) or builder.job.deleting or claim is None or not _is_prepared(builder):
+    if builder.job.deleting or claim is None or not _is_prepared(builder):
         return builder
     if instance.begin_key in builder.view.effects:
         return builder

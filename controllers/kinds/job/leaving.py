@@ -64,7 +64,8 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
 
 
 def _live_claim(builder: DecisionBuilder) -> Allocation | None:
-    return None if builder.job.deleting or isinstance(builder.wanted_state, ENDED) else builder.wanted_claim
+    claim = builder.wanted_claim
+    return None if claim is None or builder.job.deleting or isinstance(builder.states[claim.instance], ENDED) else claim
 
 
 def _leave(builder: DecisionBuilder, event: Event) -> DecisionBuilder:

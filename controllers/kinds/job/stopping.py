@@ -74,7 +74,7 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
     cancel += _stops_on_lost_nodes(builder)
-    return builder.adding(effects=stops, cancel=cancel)
+    return builder.adding(effects=stops, cancel=cancel) if stops or cancel else builder
 
 
 def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> Iterator[Effect]:
@@ -97,9 +97,11 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
     """Return the keys of pending stop commands for lost nodes, which would block deletion unless cancelled."""
     view = builder.view
+    stops = [record for record in view.effects.values() if record.kind == effects.STOP]
+    if not stops:
+        return []
     lost = {instance for instance, state in builder.states.items() if isinstance(state, NodeLost)}
     lost |= {row.id for row in unwanted_instances(view) if _is_given_up(builder, row)}
-    stops = [record for record in view.effects.values() if record.kind == effects.STOP]
     return [r.key for r in stops if r.request["instance"] in lost and not (r.final or r.cancelled)]
 
 
