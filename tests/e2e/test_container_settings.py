@@ -252,3 +252,50 @@ async def test_podman_gives_a_container_its_gpu_and_all_other_settings(world: Wo
         await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
     lines = ["/dev/nvidia1 b=c /srv", "7", "touch: /mnt/new: Read-only file system", str(64 * 2**20)]
     assert page.stdout.decode().splitlines() == lines
+
+
+@pytest.mark.needs("catatonit")
+@pytest.mark.parametrize("gpus", [(), (GPUS[0],)], ids=["docker-api", "native-api"])
+async def test_podman_applies_the_container_options(world: World, site: Site, tmp_path: Path, gpus: tuple[str, ...]):
+    devices, path = tmp_path / "nvidia.json", tmp_path / "options.sock"
+    gpu = {"name": GPUS[0], "containerEdits": {"env": ["GPU=1"]}}
+    devices.write_text(json.dumps({"cdiVersion": "0.3.0", "kind": "nvidia.com/gpu", "devices": [gpu]}))
+    site.podman("pull", "--quiet", f"{site.registry}/shell:1")
+    checks = {
+        "busybox hostname": "db.internal",
+        "busybox grep ldap /etc/hosts": "10.0.0.5 ldap",
+        "busybox grep nameserver /etc/resolv.conf": "nameserver 10.0.0.53",
+        "busybox df -m /dev/shm /scratch | busybox awk 'NR > 1 {print $2}'": "128 2",
+        "busybox grep /scratch /proc/mounts | busybox grep -o nosuid,nodev,noexec": "nosuid,nodev,noexec",
+        "ulimit -Sn; ulimit -Hn": "100 200",
+        "busybox cat /proc/sys/net/core/somaxconn": "777",
+        "busybox awk '/CapBnd|NoNewPrivs/ {print $2}' /proc/self/status": "0000000000001000 1",
+        "busybox touch /x 2>&1": "touch: /x: Read-only file system",
+        "test $$ != 1 && echo init": "init",
+    }
+    options = {
+        "network": "bridge",
+        "hostname": "db.internal",
+        "extraHosts": {"ldap": "10.0.0.5"},
+        "dns": ["10.0.0.53"],
+        "shmMiB": 128,
+        "tmpfs": {"/scratch": "size=2m,mode=1777"},
+        "ulimits": {"nofile": {"soft": 100, "hard": 200}, "nproc": 1000},
+        "sysctls": {"net.core.somaxconn": "777"},
+        "capAdd": ["NET_ADMIN"],
+        "capDrop": ["ALL"],
+        "noNewPrivileges": True,
+        "readOnly": True,
+        "init": True,
+        "stopSignal": "USR1",
+    }
+    code = "".join(f"echo $({check}); " for check in checks)
+    code = f"trap 'exit 7' USR1; {code} echo done; busybox sleep 600 & wait"
+    with running_engine(site, path, isolate_network=True, devices=devices):
+        await world.agent(engine=f"unix:{path}", allowed=["NET_ADMIN"])
+        job = a_job(world, site, code, container=options)
+        assert isinstance(await start(world, replace(job, devices=gpus)), Applied)
+        tail = await world.tail(job, lambda text: text.endswith(b"done\n") or b"rmctl:" in text)
+        await world.stop(job)
+        ended = await world.state(job, "exited")
+    assert (tail.text.decode().splitlines(), ended.code) == ([*checks.values(), "done"], 7)
