@@ -185,6 +185,23 @@ def test_broken_nodes_do_not_use_up_the_retries(fleet: ArrayFleet, broken: str, 
     assert [row.state for row in fleet.rows()] == ["completed"] * 8
 
 
+def test_a_healthy_node_that_fails_a_task_first_is_not_mistaken_for_the_broken_one(fleet: ArrayFleet) -> None:
+    fleet.join("c")
+    fleet.hold_tasks()
+    fleet.submit({"total": 10, "retries": 1})
+    flaky = next(row.task for row in fleet.rows() if row.node == "c")
+    fleet.finish(flaky, 1, ran_seconds=60.0)
+    fleet.facts.report_all(
+        [
+            SlotUpdate("a", replace(slot.progress, results=(TaskResult(slot.remaining[0].index, 1, code=1),)))
+            for slot in fleet.agents["a"].slots.values()
+        ]
+    )
+    fleet.advance(1)
+    fail_on(fleet, "a")
+    assert [row.state for row in fleet.rows()] == ["completed"] * 10
+
+
 def test_last_retries_that_a_slot_returns_still_avoid_the_broken_node(fleet: ArrayFleet) -> None:
     fleet.join("c", vcpu=1)
     fleet.hold_tasks()

@@ -5,7 +5,7 @@ A broken node fails each task within moments, so its slots are always the first 
 
 from __future__ import annotations
 
-from itertools import chain
+from collections import Counter
 
 from rmctl.controllers.kinds.job import queueing
 from rmctl.controllers.kinds.job.array.placing import excluding, further_slot_request
@@ -18,9 +18,10 @@ from rmctl.resources.model import updated
 def find_failing_nodes(array: ArrayState) -> None:
     """Record the nodes on which tasks fail, for as long as the last retry of any task has yet to start.
 
-    If no other node can run a task, the nodes that were the last to fail are trusted again.
+    If no other node can run a task, the nodes with the fewest pending retries are trusted again, the latest first.
     """
-    reported = (*array.progress.failing_nodes, *(row.node for row in array.view.requeued if row.node))
+    retries = Counter(row.node for row in array.view.requeued if row.node)
+    reported = (*array.progress.failing_nodes, *retries)
     failing = list(dict.fromkeys(reported)) if reported and array.may_assign and _has_last_retries(array) else []
     if failing:
         active = {slot.node for slot in array.slots.values() if slot.state in ("placed", "open")}
@@ -29,7 +30,7 @@ def find_failing_nodes(array: ArrayState) -> None:
             array.fits_elsewhere = _fits_elsewhere(array, failing)
             if array.fits_elsewhere or usable.difference(failing):
                 break
-            failing.pop()
+            failing.remove(min(reversed(failing), key=lambda name: retries[name]))
     if tuple(failing) != array.progress.failing_nodes:
         array.progress = updated(array.progress, failing_nodes=tuple(failing))
 
@@ -37,7 +38,8 @@ def find_failing_nodes(array: ArrayState) -> None:
 def _has_last_retries(array: ArrayState) -> bool:
     """A slot may still return any task of its batch except the first."""
     returnable = (attempt for slot in array.slots.values() for attempt in slot.attempts[1:])
-    return any(map(array.ledger.is_last_retry, chain(array.view.requeued, returnable)))
+    is_last = array.ledger.is_last_retry
+    return any(map(is_last, array.view.requeued)) or any(map(is_last, returnable))
 
 
 def _fits_elsewhere(array: ArrayState, failing: list[str]) -> bool:
