@@ -11,6 +11,7 @@ import hashlib
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -80,11 +81,15 @@ class PrivateNetworks:
         """
         assert request.private_network is not None
         name, members = self._name_of(request), request.private_network.members
+        if len(members) > MAX_JOBS:
+            raise InvalidSpec(f"network: a private network has at most {MAX_JOBS} jobs, got {len(members)}")
         async with self._lock:
             running = [other.job for other in self._list_running() if self._name_of(other) == name]
             jobs = list(dict.fromkeys((*members, *running)))
             if len(jobs) > MAX_JOBS:
-                raise InvalidSpec(f"network: a private network has at most {MAX_JOBS} jobs, got {len(jobs)}")
+                raise JobRejected(
+                    NO_SUBNET, "the private network is full until the replica's removed jobs have stopped"
+                )
             network = await self._images.call(partial(Engine.find_network, name=name))
             record = self._records.get(name)
             if network is not None and (record is None or str(record.subnet) not in network.subnets):
@@ -209,7 +214,8 @@ def _host_entries(
 def _read_record(path: Path) -> NetworkRecord | None:
     match read_json(path):
         case {"subnet": str(subnet), "addresses": dict(assigned)}:
-            return NetworkRecord(IPv4Network(subnet), {job: IPv4Address(text) for job, text in assigned.items()})
+            with suppress(ValueError):
+                return NetworkRecord(IPv4Network(subnet), {job: IPv4Address(text) for job, text in assigned.items()})
     return None
 
 

@@ -256,7 +256,8 @@ class Probe(Frozen):
     """A command that exits with 0 while the job is healthy. It runs inside the container if the job has one. Set
     exactly one of `exec`, `tcp` and `http`."""
     tcp: Annotated[Int, Field(ge=1, le=65535)] | None = None
-    """A port on the job's node that accepts connections while the job is healthy."""
+    """A port on the job's node that accepts connections while the job is healthy. On a private network, a port that
+    is not one of the job's host ports is a port of the container."""
     http: Text | None = None
     """A path such as `/healthz`, requested on the job's first TCP host port, or an `http://` URL whose host is
     `localhost`, a loopback address or `${node.address}`. A 2xx or 3xx response is a success."""

@@ -216,6 +216,8 @@ def test_each_exec_outcome_maps_to_a_status_code(outcome: ApplyResult, code: int
         def write(tx: Any) -> None:
             created = resources.create(tx, Ref("job", "b.primary.j", "default"), {**job, **requirements})
             nodes.put_instance(tx, Instance(created.uid, "i1", "primary", "node-a", 1, "ready", job="b.primary.j"))
+            nodes.put_instance(tx, Instance(created.uid, "i0", "primary", "lost-node", 3, "ready", job="b.primary.j"))
+            resources.replace_status(tx, created, created.status.model_copy(update={"instance_id": "i1"}))
 
         served.store.write(write)
         body = {"command": ["echo", "x"], "timeoutSeconds": 2, "input": base64.b64encode(b"in").decode()}

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.containers.addresses import Endpoint
+from rmctl.agent.containers.addresses import MAX_JOBS, Endpoint
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
-from rmctl.agent.errors import NO_SUBNET, JobRejected
+from rmctl.agent.errors import NO_SUBNET, InvalidSpec, JobRejected
 from rmctl.agent.jobs import networks
 from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.jobs.networks import PrivateNetworks
@@ -84,7 +84,7 @@ def node(shared_node: ContainerNode) -> Iterator[ContainerNode]:
 
 async def test_every_job_has_its_address_before_it_starts_and_after_an_agent_restart(node, tmp_path: Path) -> None:
     web = await Agent(node, tmp_path).start(a_request("web"))
-    assert web == Endpoint(web.network, WEB, ("web",), (("db", DB), ("sql", DB), ("web", WEB)))
+    assert (web.address, web.aliases, web.hosts) == (WEB, ("web",), (("db", DB), ("sql", DB), ("web", WEB)))
 
     restarted = Agent(node, tmp_path, a_request("web"))
     await restarted.networks.sweep()
@@ -164,9 +164,19 @@ async def test_a_full_range_rejects_the_job_until_a_network_is_unused(node, tmp_
     assert (await agent.start(a_request("web", "three"))).address == WEB
 
 
+async def test_a_full_subnet_rejects_the_job_and_too_many_members_are_invalid(node, tmp_path: Path) -> None:
+    members = {f"job-{number}": (f"job-{number}",) for number in range(MAX_JOBS)}
+    agent = Agent(node, tmp_path, a_request("web"))
+    with pytest.raises(InvalidSpec, match="at most 253 jobs, got 255"):
+        await agent.start(a_request("web", members=members | MEMBERS))
+    with pytest.raises(JobRejected, match="is full until") as rejection:
+        await agent.start(a_request("job-0", members=members))
+    assert (rejection.value.code, subnets(node)) == (NO_SUBNET, [])
+
+
 async def test_a_network_without_a_record_is_replaced_once_its_containers_are_gone(node, tmp_path: Path) -> None:
     web = await Agent(node, tmp_path).start(a_request("web"))
-    shutil.rmtree(tmp_path / "networks")
+    records(tmp_path)[0].write_text('{"subnet": "damaged", "addresses": {}}')
     agent = Agent(node, tmp_path)
     with Engine(node.socket) as engine:
         engine.create_container("user", {"Image": IMAGE, "HostConfig": {"NetworkMode": web.network}})

@@ -20,6 +20,7 @@ from rmctl.api.http.threads import Threads
 from rmctl.controllers.providers.agent_commands import ExecJob
 from rmctl.controllers.providers.agents import DISCONNECTED
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
@@ -104,15 +105,16 @@ class ExecRoutes(RouteGroup):
 
 
 def _choose_instance(tx: Tx, ref: Ref, command: tuple[str, ...], by: str) -> Instance:
-    """Return the job's newest running instance, and record the command in the audit log.
+    """Return the job's current instance, or else its newest running one, and record the command in the audit log.
 
-    The arguments are not logged, because they may contain secrets.
+    A lost node's instance still counts as running. The arguments are not logged, because they may contain secrets.
     """
     job = resources.get(tx, ref)
     running = [i for i in nodes.list_instances(tx, uid=job.uid) if i.alive and i.state != "prepared"]
     if not running:
         raise conflict(ref, "is not running", hint=f"rmctl why {ref}")
-    instance = max(running, key=lambda i: i.attempt)
+    current = job.status.instance_id if isinstance(job, Job) else None
+    instance = max(running, key=lambda i: (i.id == current, i.attempt))
     count = len(command) - 1
     arguments = f" with {count} argument{'s' * (count != 1)}" if count else ""
     audit.record(tx, ref, job.uid, f"exec {command[0]}{arguments}", by=by, node=instance.node, instance=instance.id)
