@@ -107,7 +107,7 @@ class FleetView:
             remaining = {key: other for key, other in self._claims_by_node[claim.node].items() if key != allocation}
             self._set_claims(claim.node, remaining)
         else:
-            new = without_claim(node, claim)
+            new = without_claim(node, claim, is_only_claim=claim.node not in self._owners.get(claim.owner, _NO_NODES))
             self._set_claims(claim.node, new.claims)
             self._store_node(new)
 

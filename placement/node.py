@@ -254,13 +254,17 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
     )
 
 
-def without_claim(node: NodeView, claim: Claim) -> NodeView:
-    """Return a copy without one of its claims, updating the totals incrementally where possible."""
+def without_claim(node: NodeView, claim: Claim, *, is_only_claim: bool = False) -> NodeView:
+    """Return a copy without one of its claims, updating the totals incrementally where possible.
+
+    Pass `is_only_claim` if the owner is known to have no other claim on the node, which saves a scan.
+    """
     claims = {**node.claims}
     del claims[claim.allocation]
     if node.timed or node.services or claim.devices or claim.service or claim.ports or claim.exclusive:
         return node.with_claims(claims)
-    has_others = any(other.owner == claim.owner and not other.service for other in claims.values())
+    others = () if is_only_claim else reversed(claims.values())  # an array's other slots are usually the newest claims
+    has_others = any(other.owner == claim.owner and not other.service for other in others)
     return node.like(
         claims=claims,
         used=node.used.minus(claim.amounts),
