@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING
@@ -33,6 +34,16 @@ def _gc_disabled() -> Iterator[None]:
         gc.enable()
 
 
+def _import_structlog() -> None:
+    """Import structlog without Rich, which it loads only for a renderer that the server does not use."""
+    if "rich" not in sys.modules:
+        sys.modules["rich"] = None  # type: ignore[assignment]  # makes the import fail
+        try:
+            import_module("structlog")
+        finally:
+            del sys.modules["rich"]
+
+
 @_gc_disabled()
 def run(
     *,
@@ -44,6 +55,7 @@ def run(
     store: str | None = None,
 ) -> int:
     """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a host error."""
+    _import_structlog()
     from rmctl.cli.server import logging as server_log
     from rmctl.cli.server import settings as server_settings
     from rmctl.cli.server.clouds import check_agent_address, connect
