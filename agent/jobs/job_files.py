@@ -200,7 +200,9 @@ def _write_secret(file: JobFile, memory: Path, user: str | None) -> Path:
     path, content = memory / mount_name(file), [file.text.encode()]
     path.unlink(missing_ok=True)
     uid = (user or "0").partition(":")[0]
-    if uid == "0":
+    if user == "" and file.read_only:  # the image chooses the user
+        _create(path, content, MOUNTED_SECRET_MODE)
+    elif uid == "0":
         _create(path, content, SECRET_MODE)
     elif uid.isdecimal() and os.getuid() == 0:
         _create(path, content, SECRET_MODE, owner=int(uid))
