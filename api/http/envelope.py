@@ -37,11 +37,12 @@ ANNOTATION = re.compile(
 
 @dataclass(frozen=True)
 class AttachedSecret:
-    """The secret keys that were sent with a document. `unstored` holds the values that differ from the stored ones."""
+    """The secret keys that were sent with a document. `unstored` are those whose stored value is different."""
 
     name: str
     digests: Mapping[str, str]
-    unstored: Mapping[str, str] = field(repr=False)
+    unstored: frozenset[str]
+    values: Mapping[str, str] = field(repr=False)
 
 
 @dataclass(frozen=True)

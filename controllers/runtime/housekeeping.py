@@ -114,7 +114,9 @@ class Housekeeping:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
         while self._writer.write(partial(generations.drop_deleted, limit=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
             pass
-        if self._secrets is not None:
+        with self._store.read() as tx:  # the search reads every spec, so keep it out of the writer if possible
+            unused_keys = secret_retention.list_unused(tx)
+        if self._secrets is not None and unused_keys:
             for project, name, key in secret_retention.collect_garbage(self._secrets, self._writer.write):
                 log.info("deleted an unused secret key", project=project, secret=name, key=key)
         self._writer.write(retention.record_sweep)

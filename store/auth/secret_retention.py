@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import groupby
 
 from sqlalchemy import select
 
@@ -25,25 +26,43 @@ Key = tuple[str, str, str]
 def collect_garbage(files: SecretFiles, write: Callable[[Callable[[Tx], list[Key]]], list[Key]]) -> list[Key]:
     """Delete the unused managed keys, and return them. `write` runs a function in a transaction.
 
-    A key stays marked as managed until its value is gone, so the next run completes an interrupted one.
+    The keys leave the index first, so that no spec can start to reference them. They stay marked as managed until their
+    values are gone, so the next run completes an interrupted one.
     """
     unused = write(_remove_from_index)
-    for key in unused:
-        files.remove(*key)
-    return write(partial(_unmark, keys=unused)) if unused else []
+    return write(partial(_delete_values, files=files, keys=unused)) if unused else []
+
+
+def list_unused(tx: Tx) -> list[Key]:
+    """Return the expired managed keys that nothing references. A damaged spec may reference any key in its project."""
+    unused = _list_expired(tx)
+    for project, text in _list_documents(tx) if unused else ():
+        try:
+            unused -= {(project, found["secret"], found["key"]) for found in secret_references(json.loads(text))}
+        except ValueError:
+            unused = {key for key in unused if key[0] != project}
+    return sorted(unused)
+
+
+def retain(tx: Tx, keys: Iterable[Key]) -> None:
+    """Restart the retention period of the keys that are managed. Call this before reading or storing their values."""
+    for key in keys:
+        if secrets.is_managed(tx, *key):
+            secrets.mark_managed(tx, *key)
 
 
 def _remove_from_index(tx: Tx) -> list[Key]:
-    expired = _list_expired(tx)
-    unused = sorted(expired - _list_referenced(tx)) if expired else []
+    unused = list_unused(tx)
     for key in unused:
         secrets.remove(tx, *key)
     return unused
 
 
-def _unmark(tx: Tx, keys: list[Key]) -> list[Key]:
-    """Skip the keys that an apply has set again in the meantime."""
+def _delete_values(tx: Tx, files: SecretFiles, keys: list[Key]) -> list[Key]:
+    """Skip the keys that were retained in the meantime. Deleting inside the transaction orders this with `retain`."""
     deleted = sorted(_list_expired(tx).intersection(keys))
+    for (project, name), group in groupby(deleted, key=lambda key: key[:2]):
+        files.discard(tx, project, name, {key for _, _, key in group})
     for key in deleted:
         secrets.unmark_managed(tx, *key)
     return deleted
@@ -53,7 +72,8 @@ def _list_expired(tx: Tx) -> set[Key]:
     return {key for key, at in secrets.list_managed(tx).items() if at < tx.now - RETENTION_SECONDS}
 
 
-def _list_referenced(tx: Tx) -> set[Key]:
+def _list_documents(tx: Tx) -> Iterator[tuple[str, str]]:
+    """Yield the project and text of each spec and open effect that may reference a secret."""
     history = (
         select(owners.c.project, generations.c.spec)
         .join_from(generations, owners, owners.c.uid == generations.c.uid)
@@ -65,9 +85,4 @@ def _list_referenced(tx: Tx) -> set[Key]:
         select(effects.c.owner_project, effects.c.request).where(OPEN, effects.c.request.contains(MARKER)),
         *history,
     )
-    return {
-        (project, reference["secret"], reference["key"])
-        for query in queries
-        for project, text in tx.execute(query)
-        for reference in secret_references(json.loads(text))
-    }
+    return ((project, text) for query in queries for project, text in tx.execute(query))

@@ -9,7 +9,7 @@ import hashlib
 import hmac
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from threading import Lock
 from typing import NamedTuple
@@ -40,20 +40,34 @@ class SecretFiles:
     def value(self, project: str, name: str, key: str) -> str | None:
         return self._read(project, name).get(key)
 
+    def values(self, project: str, name: str) -> dict[str, str]:
+        return self._read(project, name)
+
     def keys(self, project: str, name: str) -> tuple[str, ...]:
         return tuple(sorted(self._read(project, name)))
 
     def put(self, project: str, name: str, key: str, value: str) -> str:
         """Store a value and return its keyed digest, which reveals only whether the value has changed."""
+        self.put_all(project, name, {key: value})
+        return self.digest(value)
+
+    def put_all(self, project: str, name: str, values: Mapping[str, str]) -> None:
+        """Store several values of one secret atomically."""
         with self._lock:
-            self._write(project, name, {**self._read(project, name), key: value})
-            return self.digest(value)
+            self._write(project, name, {**self._read(project, name), **values})
 
     def remove(self, project: str, name: str, key: str | None = None) -> None:
         """Remove one key, or the whole secret if `key` is None."""
+        self._remove(project, name, None if key is None else {key})
+
+    def discard(self, tx: Tx, project: str, name: str, keys: Collection[str]) -> None:  # noqa: ARG002
+        """Remove keys while `tx` excludes other writers. A rollback may not restore them."""
+        self._remove(project, name, keys)
+
+    def _remove(self, project: str, name: str, keys: Collection[str] | None) -> None:
         with self._lock:
             values = self._read(project, name)
-            remaining = {} if key is None else {other: text for other, text in values.items() if other != key}
+            remaining = {} if keys is None else {key: text for key, text in values.items() if key not in keys}
             if remaining:
                 self._write(project, name, remaining)
             else:

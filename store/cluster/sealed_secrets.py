@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from base64 import b64decode, b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -55,26 +55,40 @@ class SealedSecrets(SecretFiles):
             for secret in secrets.list_all(tx):
                 value = self._unseal(tx, self._entry(secret.project, secret.name, secret.key))
                 if value is not None:
-                    super().put(secret.project, secret.name, secret.key, value)
+                    super().put_all(secret.project, secret.name, {secret.key: value})
         self._store.write(lambda tx: (self._remove_all(tx, self._entry("")), meta.remove(tx, SEALING_KEY)))
 
     def value(self, project: str, name: str, key: str) -> str | None:
         with self._store.read() as tx:
             return self._unseal(tx, self._entry(project, name, key))
 
+    def values(self, project: str, name: str) -> dict[str, str]:
+        prefix = self._entry(project, name, "")
+        with self._store.read() as tx:
+            entries = meta.list_by_prefix(tx, prefix)
+        return {entry.removeprefix(prefix): self._decrypt(entry, text) for entry, text in entries.items()}
+
     def keys(self, project: str, name: str) -> tuple[str, ...]:
         prefix = self._entry(project, name, "")
         with self._store.read() as tx:
             return tuple(entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix))
 
-    def put(self, project: str, name: str, key: str, value: str) -> str:
-        self._store.write(lambda tx: self._seal(tx, self._entry(project, name, key), value))
-        return self.digest(value)
+    def put_all(self, project: str, name: str, values: Mapping[str, str]) -> None:
+        def seal_all(tx: Tx) -> None:
+            for key, value in values.items():
+                self._seal(tx, self._entry(project, name, key), value)
+
+        self._store.write(seal_all)
 
     def remove(self, project: str, name: str, key: str | None = None) -> None:
         entry = self._entry(project, name, key or "")
         self._store.write(lambda tx: meta.remove(tx, entry) if key else self._remove_all(tx, entry))
         super().remove(project, name, key)
+
+    def discard(self, tx: Tx, project: str, name: str, keys: Collection[str]) -> None:
+        for key in keys:
+            meta.remove(tx, self._entry(project, name, key))
+        super().discard(tx, project, name, keys)
 
     def share(self, name: str, candidate: str) -> str:
         """Return a secret shared by all servers. If it does not exist yet, initialize it to `candidate`."""
@@ -102,8 +116,9 @@ class SealedSecrets(SecretFiles):
 
     def _unseal(self, tx: Tx, entry: str) -> str | None:
         text = meta.find(tx, entry)
-        if text is None:
-            return None
+        return None if text is None else self._decrypt(entry, text)
+
+    def _decrypt(self, entry: str, text: str) -> str:
         data = b64decode(text)
         return self._cipher().decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], entry.encode()).decode()
 

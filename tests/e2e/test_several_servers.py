@@ -93,6 +93,9 @@ def test_secrets_logs_and_exec_reach_a_node_connected_to_another_server(servers:
             assert logs.stdout.readline() == "more\n"
         finally:
             logs.kill()
+    compose = json.dumps({"name": "cart", "services": {"db": {"image": "db", "environment": {"PASSWORD": SECRET}}}})
+    assert b.rmctl("apply", "-f", "-", stdin=compose).out.startswith("secret/cart-compose: set db.PASSWORD\n")
+    assert a.rmctl("apply", "-f", "-", stdin=compose).out == "bundle/cart unchanged\n"
     assert SECRET not in subprocess.check_output([postgres.programs() / "pg_dump", servers.url], text=True)
     with grpc.insecure_channel(f"unix:{a.directory}/agents.sock") as channel, pytest.raises(grpc.RpcError) as raised:
         channel.unary_unary(f"/{relay.SERVICE}/Send")(b"{}")

@@ -21,7 +21,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
-from rmctl.store.auth import secrets
+from rmctl.store.auth import secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 
@@ -59,6 +59,7 @@ class SecretRoutes(RouteGroup):
         files = self._files()
         by = messages.caller(request).name
 
+        await self._threads.write(lambda tx: secret_retention.retain(tx, [(project, name, key)]))
         digest = await self._threads.run_writing(lambda: files.put(project, name, key, value))
 
         def write(tx: Tx) -> Document:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -23,7 +23,10 @@ from rmctl.store.db.transaction import Tx
 
 FIELDS = {"document", "name", "values"}
 EXPECTED = 'expected a list of {"document": INDEX, "name": STRING, "values": {KEY: STRING}}'
+MAX_KEYS = 10_000
 MAX_NAMED_KEYS = 5
+Values = Mapping[tuple[str, str], Mapping[str, str]]
+"""Values by (project, secret), and then by key."""
 
 
 class SecretChange(NamedTuple):
@@ -43,6 +46,8 @@ def attach(entries: Any, submissions: Sequence[Submission], files: SecretFiles) 
     """
     if not isinstance(entries, list) or not all(map(_is_entry, entries)):
         raise bad_request(f"secrets: {EXPECTED}")
+    if (count := sum(len(entry["values"]) for entry in entries)) > MAX_KEYS:
+        raise bad_request(f"secrets: must have at most {MAX_KEYS} keys, got {count}")
     attached, seen = list(submissions), set[tuple[str, str]]()
     for position, entry in enumerate(entries):
         index, name, values = entry["document"], entry["name"], entry["values"]
@@ -57,12 +62,16 @@ def attach(entries: Any, submissions: Sequence[Submission], files: SecretFiles) 
             raise bad_request(f'secrets[{position}].name: secret "{name}" is listed twice')
         seen.add((project, name))
         digests = {key: files.digest(value) for key, value in values.items()}
-        unstored = {key: value for key, value in values.items() if files.value(project, name, key) != value}
+        unstored = frozenset(_differing(values, files.values(project, name)))
         for reference in secret_references(submission.spec):
             if reference["secret"] == name and reference["key"] in digests:
                 reference["revision"] = digests[reference["key"]]
-        attached[index] = replace(submission, secret=AttachedSecret(name, digests, unstored))
+        attached[index] = replace(submission, secret=AttachedSecret(name, digests, unstored, values))
     return attached
+
+
+def _differing(values: Mapping[str, str], stored: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in values.items() if stored.get(key) != value}
 
 
 def _is_entry(entry: Any) -> bool:
@@ -94,19 +103,22 @@ def list_keys(submissions: Sequence[Submission]) -> set[tuple[str, str, str]]:
     }
 
 
-def list_unstored(submissions: Sequence[Submission]) -> dict[tuple[str, str, str], str]:
-    """Return the attached values that differ from the stored ones, by (project, secret, key)."""
-    return {
-        (submission.ref.project, submission.secret.name, key): value
-        for submission in submissions
-        if submission.secret is not None
-        for key, value in submission.secret.unstored.items()
-    }
+def list_unstored(submissions: Sequence[Submission], files: SecretFiles) -> Values:
+    """Return the attached values that differ from the ones that are stored now."""
+    attached = {(each.ref.project, each.secret.name): each.secret.values for each in submissions if each.secret}
+    unstored = {secret: _differing(values, files.values(*secret)) for secret, values in attached.items()}
+    return {secret: values for secret, values in unstored.items() if values}
 
 
-def mark_managed(tx: Tx, keys: Iterable[tuple[str, str, str]]) -> None:
-    for key in keys:
-        secrets.mark_managed(tx, *key)
+def mark_managed(tx: Tx, values: Values) -> None:
+    for (project, name), keys in values.items():
+        for key in keys:
+            secrets.mark_managed(tx, project, name, key)
+
+
+def store_values(values: Values, files: SecretFiles) -> None:
+    for (project, name), by_key in values.items():
+        files.put_all(project, name, by_key)
 
 
 def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | None) -> SecretChange | None:
@@ -139,7 +151,8 @@ def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | Non
 def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
     """Warn if a key gets back the revision that the live spec has, so that jobs with another value keep running.
 
-    That happens when an apply overwrites a value from `rmctl secret set`. Call this before `record`.
+    That happens when an apply overwrites a value from `rmctl secret set`, or from an interrupted apply. Call this
+    before `record`.
     """
     secret, project = submission.secret, submission.ref.project
     live = None if secret is None else resources.find(tx, submission.ref)
@@ -151,7 +164,8 @@ def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
         if reference["secret"] == secret.name
         and (revision := secret.digests.get(reference["key"])) is not None
         and reference.get("revision") == revision
-        and secrets.find_digest(tx, project, secret.name, reference["key"]) not in (None, revision)
+        and (indexed := secrets.find_digest(tx, project, secret.name, reference["key"])) is not None
+        and (indexed != revision or reference["key"] in secret.unstored)
     }
     remedy = f"run `rmctl restart {submission.ref}`"
     return (

@@ -31,6 +31,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.resources.wire import to_wire
+from rmctl.store.auth import secret_retention
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
@@ -96,12 +97,15 @@ class BatchRoutes(RouteGroup):
 
         The keys are marked first, so that housekeeping deletes the values if the batch is never stored.
         """
-        files, values = self._services.secrets, attached_secrets.list_unstored(submissions)
-        if files is None or not values:
+        files, keys = self._services.secrets, attached_secrets.list_keys(submissions)
+        if files is None or not keys:
+            return
+        await self._threads.write(partial(secret_retention.retain, keys=keys))
+        if not (values := await asyncio.to_thread(attached_secrets.list_unstored, submissions, files)):
             return
         await self._threads.write(lambda tx: apply(tx, submissions, options, self._services.criteria), dry_run=True)
-        await self._threads.write(partial(attached_secrets.mark_managed, keys=values.keys()))
-        await self._threads.run_writing(lambda: [files.put(*key, value) for key, value in values.items()])
+        await self._threads.write(partial(attached_secrets.mark_managed, values=values))
+        await self._threads.run_writing(partial(attached_secrets.store_values, values, files))
 
 
 def new_replay() -> Replay[writes.WriteResult]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import update
 
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import undo
@@ -21,11 +22,15 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.cluster.sealed_secrets import SealedSecrets
+from rmctl.store.db.tables import resources as resources_table
+from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 from rmctl.store.store import Store
+from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import FakeClock
-from tests.support.stores import open_store
+from tests.support.stores import bypass_writer, open_store
 
 ANA = Caller("ana")
 NAME = "shop-compose"
@@ -46,8 +51,7 @@ class Server:
         submissions = attached_secrets.attach([{"document": 0, "name": NAME, "values": values}], [document], self.files)
         options = WriteOptions("rmctl", force=force)
         (written,) = self.store.write(lambda tx: batch.apply(tx, submissions, options, audited=ANA))
-        for key, value in attached_secrets.list_unstored(submissions).items():
-            self.files.put(*key, value)
+        attached_secrets.store_values(attached_secrets.list_unstored(submissions, self.files), self.files)
         return written
 
     def set_by_hand(self, key: str, value: str) -> None:
@@ -63,12 +67,17 @@ class Server:
         return self.files.keys("default", NAME)
 
 
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[Server]:
-    clock = FakeClock()
-    with closing(open_store(tmp_path, clock)) as store:
+@pytest.fixture(params=["files", pytest.param("encrypted", marks=pytest.mark.needs("postgres"))])
+def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
+    clock, directory = FakeClock(), tmp_path / "secrets"
+    if request.param == "files":
+        store, files = open_store(tmp_path, clock), SecretFiles(directory, clock.token)
+    else:
+        store = postgres.open_store(postgres.emptied(), tmp_path, clock)
+        files = SealedSecrets(store, directory, clock.token)
+    with closing(store):
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
-        yield Server(store, clock, SecretFiles(tmp_path / "secrets", lambda: "key"))
+        yield Server(store, clock, files)
 
 
 def test_only_changed_keys_are_set_and_each_reference_gets_its_revision(server: Server) -> None:
@@ -88,6 +97,7 @@ def test_an_apply_that_stored_only_its_value_is_completed_or_reverted(server: Se
     written = server.apply({"A": value})
     assert (written.outcome, written.secret) == (outcome, (NAME, ("A",)))
     assert server.files.value("default", NAME, "A") == value
+    assert any("running jobs may have another value for A" in text for text in written.warnings) == (value == "old")
 
 
 def test_a_key_that_was_set_by_hand_is_overwritten_only_by_force(server: Server) -> None:
@@ -133,9 +143,36 @@ def test_the_value_of_an_apply_that_was_never_stored_is_deleted_after_an_hour(se
     assert server.keys_after(secret_retention.RETENTION_SECONDS + 1) == ()
 
 
+def test_a_key_that_is_applied_again_during_the_sweep_keeps_its_value(server: Server) -> None:
+    server.store.write(lambda tx: secrets.mark_managed(tx, "default", NAME, "A"))
+    server.set_by_hand("A", "same")
+    server.clock.time += secret_retention.RETENTION_SECONDS + 1
+
+    def write_then_apply(write: Callable[[Tx], Any]) -> Any:
+        result = server.store.write(write)
+        if result:
+            server.apply({"A": "same"})
+        return result
+
+    assert secret_retention.collect_garbage(server.files, write_then_apply) == []
+    assert server.files.value("default", NAME, "A") == "same"
+
+
+def test_a_damaged_spec_keeps_the_keys_of_its_project(server: Server) -> None:
+    server.apply({"A": "one"})
+    server.store.write(lambda tx: secrets.mark_managed(tx, "default", NAME, "B"))
+    server.store.write(lambda tx: secrets.mark_managed(tx, "other", NAME, "C"))
+    with bypass_writer(server.store) as tx:
+        tx.write(update(resources_table).where(resources_table.c.name == "shop").values(spec='{"secret":'))
+    server.clock.time += secret_retention.RETENTION_SECONDS + 1
+    assert secret_retention.collect_garbage(server.files, server.store.write) == [("other", NAME, "C")]
+
+
+@pytest.mark.parametrize("server", ["files"], indirect=True)
 @pytest.mark.parametrize(
     ("entry", "message"),
     [
+        ({"values": dict.fromkeys(map(str, range(10_001)), "hunter2")}, "secrets: must have at most 10000 keys"),
         ({"values": {"A": 7}}, "secrets: expected a list of"),
         ({"document": 1}, "secrets[0].document: expected the index of a document"),
         ({"name": "No"}, "secrets[0].name: expected lower-case letters"),
