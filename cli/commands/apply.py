@@ -314,9 +314,9 @@ def _fetch_live(session: Session, item: Item) -> Document | None:
 
 
 def _diff_document(live: Document | None, item: Item) -> dict[str, Any]:
-    copied_keys = ("kind", "name", "project", "outcome", "restarts", "ends", "deletes", "secret", "kept")
+    effects = ("restarts", "ends", "deletes", "deletesVolumes", "secret", "kept")
     return {
-        **{key: item[key] for key in copied_keys if key in item},
+        **{key: item[key] for key in ("kind", "name", "project", "outcome", *effects) if key in item},
         "diff": "".join(line + "\n" for line in _diff_lines(live, item)),
     }
 

@@ -7,12 +7,13 @@ from dataclasses import replace
 
 from rmctl.cli.compose.findings import Finding, KeyPath, Location, warning
 from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
+from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, process
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.keys import check_keys
-from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH
+from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_variables
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, UpdateRule
@@ -49,6 +50,8 @@ FIELD_ORDER = (
     *("jobName", "image", "count", "after", "command", "workingDir", "env", "secretEnv", "files", "container"),
     *("readiness", "restartOn", "stopGraceSeconds", "requirements"),
 )
+NAMED_VALUES = ("environment", "extra_hosts", "sysctls")
+"""The service keys whose list syntax lets a variable supply a name that is stored in the bundle."""
 DISK = DiskFiles()
 
 
@@ -57,7 +60,10 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     name = bundle_name(project.name)
     bundle = BundleDraft(project, files, names.label(f"{name}-compose"))
     bundle.findings += [*check_keys(bundle.document), *_skipped_services(project)]
-    for step in (_add_jobs, _collect_passwords, _translate_jobs, *BUNDLE_STEPS):
+    password_names = list(_passwords_in_names(project))
+    bundle.findings += password_names
+    # The steps quote names in their findings.
+    for step in () if password_names else (_add_jobs, _collect_passwords, _translate_jobs, *BUNDLE_STEPS):
         with bundle.reporting():
             step(bundle)
     document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": _spec(bundle, pool)}
@@ -83,8 +89,22 @@ def bundle_name(project_name: str) -> str:
 
 def _skipped_services(project: Project) -> Iterator[Finding]:
     for service in project.skipped:
-        message = f"skipped; enable it with --profile {service.profiles[0]}"
-        yield warning(service.location, ("services", service.name), message)
+        source = project.interpolated_names.get(service.profiles[0])
+        profile = source.quoted[1:-1] if source and any(from_variables(source)) else service.profiles[0]
+        yield warning(service.location, ("services", service.name), f"skipped; enable it with --profile {profile}")
+
+
+def _passwords_in_names(project: Project) -> Iterator[Finding]:
+    document = Setting(project.document)
+    settings = [document["name"]]
+    for values in (service[key] for service in document["services"].children for key in NAMED_VALUES):
+        sources = (project.interpolated_names.get(name) for name in entries_of(values.node))
+        settings += (Setting(source, values.path) for source in sources if source is not None)
+    for setting in settings:
+        try:
+            setting.reject_password()
+        except Rejected as rejected:
+            yield rejected.finding
 
 
 def _add_jobs(bundle: BundleDraft) -> None:

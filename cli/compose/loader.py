@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Mapping as MappingOf
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rmctl.cli.compose.consistency import check_consistency
@@ -22,12 +22,12 @@ from rmctl.cli.compose.findings import Finding, Location
 from rmctl.cli.compose.interpolation import Variables, interpolate, through
 from rmctl.cli.compose.long_syntax import DOCUMENT
 from rmctl.cli.compose.merging import merge
-from rmctl.cli.compose.nodes import Mapping, Node, Origin, Part, Variable, entries_of, find, items_of, value_of
-from rmctl.cli.compose.project import Loaded, Project, SkippedService
+from rmctl.cli.compose.nodes import Mapping, Node, Origin, Part, Scalar, Variable, entries_of, find, items_of, value_of
+from rmctl.cli.compose.project import EnvFile, Loaded, Project, SkippedService
 from rmctl.cli.compose.report import Report
 from rmctl.cli.compose.scalars import BOOLEANS, Scope
 from rmctl.cli.compose.sources import Sources
-from rmctl.cli.compose.strings import literal
+from rmctl.cli.compose.strings import literal, rewritten
 from rmctl.cli.errors import BadManifest
 from rmctl.cli.manifests import files as manifest_files
 
@@ -39,7 +39,7 @@ NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
 class _Inputs:
     """The parsed files. `documents` lacks those of an unreadable file, in which case `is_complete` is false."""
 
-    name: str
+    name: Scalar
     directory: Path
     start: Location
     variables: Variables
@@ -87,7 +87,7 @@ def load_name(
     chosen = None
     with report.limits():
         chosen = _read_inputs(files, sources, environment, name, env_files).name
-    return None if report.has_errors else chosen, report.findings
+    return None if report.has_errors or chosen is None else str(chosen.value), report.findings
 
 
 def read_file(path: Path) -> bytes:
@@ -117,15 +117,15 @@ def _read_inputs(
     variables = _read_variables(named or ([] if is_default_disabled else default), shell, sources)
     parsed = [sources.documents(path) for path in paths]
     documents = [document for file_documents in parsed for document in file_documents or ()]
-    name = _project_name(name, documents, variables, directory, start, sources.report)
-    variables[NAME_VARIABLE] = (Part(name),)
-    return _Inputs(name, directory, start, variables, default + named, documents, is_complete=None not in parsed)
+    chosen = _project_name(name, documents, variables, directory, start, sources.report)
+    variables[NAME_VARIABLE] = (Part(str(chosen.value)),)
+    return _Inputs(chosen, directory, start, variables, default + named, documents, is_complete=None not in parsed)
 
 
 def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -> Project | None:
     report, name, directory, start, variables = (
         sources.report,
-        inputs.name,
+        str(inputs.name.value),
         inputs.directory,
         inputs.start,
         inputs.variables,
@@ -141,17 +141,19 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
 
     services = find(merged, "services") or Mapping({}, start)
     # Compose treats an empty variable as the profile "", so `profiles: ["${PROFILE}"]` is active by default.
-    skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES") or [""]))
+    skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES") or [""], report))
     skipped_names = {service.name for service in skipped}
     active = {key: service for key, service in entries_of(services).items() if key not in skipped_names}
     entries = entries_of(merged) | {
-        "name": literal(name, (find(merged, "name") or merged).location),
+        "name": replace(inputs.name, location=(find(merged, "name") or merged).location),
         "services": Mapping(active, services.location),
     }
     document = Defaults(name, directory, variables, sources).complete(Mapping(entries, start))
     check_consistency(document, skipped_names, report)
-    all_env_files = dict.fromkeys([*inputs.env_files, *_service_env_files(services, directory, sources)])
-    return Project(name, directory, document, tuple(all_env_files), skipped)
+    env_files = list(_service_env_files(services, directory, sources))
+    all_paths = dict.fromkeys([*inputs.env_files, *(env_file.file for env_file in env_files)])
+    used = tuple(env_file for env_file in env_files if env_file.path[1] in active)
+    return Project(name, directory, document, tuple(all_paths), skipped, used, report.interpolated_names)
 
 
 def _text(variables: Variables, name: str) -> str:
@@ -174,35 +176,35 @@ def _read_variables(paths: list[Path], shell: Variables, sources: Sources) -> di
 
 def _project_name(
     flag: str | None, documents: list[Mapping], variables: Variables, directory: Path, start: Location, report: Report
-) -> str:
+) -> Scalar:
     """A name from the flag or the variable must be valid. A name from a file or the directory is made valid."""
     if name := flag or _text(variables, NAME_VARIABLE):
         if not PROJECT_NAME.fullmatch(name):
             subject = f'project name "{flag}"' if flag else NAME_VARIABLE
             rule = "use lowercase letters, digits, - and _, and start with a letter or digit"
             report.error(start, (), f"invalid {subject}: {rule}")
-        return name
+        return literal(name, start)
     written = [node for document in documents if (node := find(document, "name")) and value_of(node)]
-    text = value_of(interpolate(written[-1], variables, report, ("name",))) if written else directory.name
-    name = re.sub("[^a-z0-9_-]", "", str(text or "").lower()).lstrip("_-")
+    source = interpolate(written[-1], variables, report, ("name",)) if written else literal(directory.name, start)
+    name = re.sub("[^a-z0-9_-]", "", str(value_of(source) or "").lower()).lstrip("_-")
     if not name and written:
         report.error(written[-1].location, ("name",), "the project name has no letters or digits")
     elif not name:
         report.error(start, (), f'cannot derive a project name from the directory "{directory}"; pass --name')
-    return name
+    return rewritten(source, name) if isinstance(source, Scalar) else literal(name, start)
 
 
-def _skipped_services(services: Node, active: Sequence[str]) -> Iterator[SkippedService]:
+def _skipped_services(services: Node, active: Sequence[str], report: Report) -> Iterator[SkippedService]:
     for name, service in entries_of(services).items():
-        profiles = tuple(str(value_of(profile)) for profile in items_of(find(service, "profiles")))
+        profiles = tuple(report.key(item) for item in items_of(find(service, "profiles")) if isinstance(item, Scalar))
         if profiles and "*" not in active and not set(profiles) & set(active):
             yield SkippedService(name, profiles, service.location)
 
 
-def _service_env_files(services: Node, directory: Path, sources: Sources) -> Iterator[Path]:
+def _service_env_files(services: Node, directory: Path, sources: Sources) -> Iterator[EnvFile]:
     """Include the files of skipped services, which are just as confidential."""
-    for service in entries_of(services).values():
-        for entry in items_of(find(service, "env_file")):
-            path = sources.resolve(directory, str(value_of(find(entry, "path"))))
-            if sources.exists(path):
-                yield path
+    for name, service in entries_of(services).items():
+        for item in items_of(find(service, "env_file")):
+            entry = find(item, "path")
+            if isinstance(entry, Scalar) and sources.exists(file := sources.resolve(directory, str(entry.value))):
+                yield EnvFile(file, entry, ("services", name, "env_file"))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from rmctl.cli.compose.findings import Finding, Location
-from rmctl.cli.compose.nodes import Mapping
+from rmctl.cli.compose.findings import Finding, KeyPath, Location
+from rmctl.cli.compose.nodes import Mapping, Scalar
 
 
 @dataclass(frozen=True)
@@ -16,6 +16,15 @@ class SkippedService:
     name: str
     profiles: tuple[str, ...]
     location: Location
+
+
+@dataclass(frozen=True)
+class EnvFile:
+    """A service's `env_file` entry. `file` is absolute."""
+
+    file: Path
+    entry: Scalar
+    path: KeyPath
 
 
 @dataclass(frozen=True)
@@ -31,9 +40,7 @@ class Project:
     - `extra_hosts` maps each host name to a list of addresses.
     - A secret or config with `environment` also has that variable's value, as `content`.
     - Zero, false and empty values are retained.
-    - A date stays as written, where compose reformats it.
-    - `!reset` also removes a variable that was set in list syntax.
-    - `v:/data` mounts the volume `v`, where compose sees a Windows drive.
+    - Three kinds of input are deliberately read differently; see ADR 0065.
 
     As in compose, `extends` and `env_file` are resolved and removed, and so are unused networks, volumes, secrets and
     configs. A variable in `environment` that has no value anywhere is null.
@@ -45,6 +52,10 @@ class Project:
     env_files: tuple[Path, ...] = ()
     """The absolute paths of `.env` and of every `--env-file` and `env_file`, if they exist."""
     skipped: tuple[SkippedService, ...] = ()
+    service_env_files: tuple[EnvFile, ...] = ()
+    """The `env_file` entries of the active services, if they exist."""
+    interpolated_names: dict[str, Scalar] = field(default_factory=dict, repr=False)
+    """The mapping keys and profiles that came from the shell or an env file, such as the name in `- ${NAME}=1`."""
 
 
 @dataclass(frozen=True)

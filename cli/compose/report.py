@@ -25,7 +25,7 @@ class LimitExceeded(Exception):
 class Report:
     def __init__(self) -> None:
         self._findings: dict[tuple[Location, KeyPath, str], Finding] = {}
-        self._placeholders: dict[str, str] = {}
+        self.interpolated_names: dict[str, Scalar] = {}
         self._values = 0
         self._characters = 0
 
@@ -47,11 +47,11 @@ class Report:
     def key(self, name: Scalar) -> str:
         """Return a string for use as a mapping key. If it came from a variable, messages will name the variable."""
         if name.is_external:
-            self._placeholders[str(name.value)] = name.quoted[1:-1]
+            self.interpolated_names[str(name.value)] = name
         return str(name.value)
 
     def quote(self, key: str) -> str:
-        return f'"{self._placeholders.get(key, key)}"'
+        return f'"{self._shown(key)}"'
 
     def spend(self, location: Location, values: int, characters: int = 0) -> None:
         """Count values before they are created. Raises LimitExceeded."""
@@ -72,7 +72,10 @@ class Report:
 
     def _masked(self, path: KeyPath) -> KeyPath:
         # The first three keys, such as services.web.networks, are always literal.
-        return (*path[:3], *(self._placeholders.get(key, key) if isinstance(key, str) else key for key in path[3:]))
+        return (*path[:3], *(self._shown(key) if isinstance(key, str) else key for key in path[3:]))
+
+    def _shown(self, key: str) -> str:
+        return self.interpolated_names[key].quoted[1:-1] if key in self.interpolated_names else key
 
     def _add(self, finding: Finding) -> None:
         if len(self._findings) >= MAX_FINDINGS:

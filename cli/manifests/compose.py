@@ -15,7 +15,7 @@ from rmctl.cli.compose.conversion import bundle_name, convert, load_findings
 from rmctl.cli.compose.findings import Finding, Location, error
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.errors import BadManifest, Cause, Problem
-from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, read_project
+from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, is_compose, read_project
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
 from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, Source, sources
@@ -41,7 +41,7 @@ def read_compose(names: Sequence[str], options: ComposeOptions) -> Conversion:
     files: list[Source] = []
     for name in names:
         is_directory = name != "-" and Path(name).is_dir()
-        project = read_project(Path(name)) if is_directory else list(sources([name]))
+        project = read_project(Path(name)) if is_directory else list(sources([name], allow_utf16=is_compose))
         if not project:
             raise BadManifest([Problem(safe(name), f"this directory has no {DEFAULT_NAMES[0]}")])
         files += project

@@ -97,7 +97,8 @@ def _sources(names: Sequence[str], recursive: bool) -> Iterator[tuple[Source, bo
             print_info(f"{name} is a compose project; reading only {' and '.join(source.name for source in project)}")
             yield from ((source, True) for source in project)
         else:
-            yield from ((source, not is_directory) for source in sources([name], recursive=recursive))
+            files = sources([name], recursive=recursive, allow_utf16=is_compose)
+            yield from ((source, not is_directory) for source in files)
 
 
 def _has_services(value: Any) -> bool:

@@ -6,14 +6,15 @@ import errno
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, Problem
 from rmctl.cli.output.terminal import safe
-from rmctl.resources.documents.text import NotUtf8, decode
+from rmctl.resources.documents.text import UTF16_MARKS, NotUtf8, decode
 
 MAX_BYTES = 16 * 1024 * 1024
 SUFFIXES = (".json", ".yaml", ".yml")
@@ -42,20 +43,26 @@ class Source(NamedTuple):
         return head[:1] == "[" or (head[:1] == "{" and head[1:].lstrip(" \t\r\n")[:1] in ('"', "}", ""))
 
 
-def sources(names: list[str], *, recursive: bool = False) -> Iterator[Source]:
-    """Yield the text of each file. A directory's files are read in name order. Raises BadManifest."""
+SourceFilter = Callable[[Source], bool]
+
+
+def sources(names: list[str], *, recursive: bool = False, allow_utf16: SourceFilter | None = None) -> Iterator[Source]:
+    """Yield the text of each file. A directory's files are read in name order. Raises BadManifest.
+
+    Files must be UTF-8, except those that `allow_utf16` accepts.
+    """
     for name in names:
         if name == "-":
-            yield _decode(STDIN, _read_stdin())
+            yield _decode(STDIN, _read_stdin(), allow_utf16)
         elif "://" in name.split("/./")[0] and not Path(name).exists():
             raise _file_error(name, messages.REMOTE)
         elif Path(name).is_dir():
-            yield from _read_directory(Path(name), recursive)
+            yield from _read_directory(Path(name), recursive, allow_utf16)
         else:
-            yield _decode(name, read_file(name))
+            yield _decode(name, read_file(name), allow_utf16)
 
 
-def _read_directory(directory: Path, recursive: bool) -> Iterator[Source]:
+def _read_directory(directory: Path, recursive: bool, allow_utf16: SourceFilter | None) -> Iterator[Source]:
     """Read a directory's manifests, skipping hidden entries, which typically belong to editors, git or macOS."""
     entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
     visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
@@ -63,7 +70,7 @@ def _read_directory(directory: Path, recursive: bool) -> Iterator[Source]:
     if not files:
         raise _file_error(str(directory), messages.DIRECTORY)
     for path in files:
-        yield _decode(str(path), read_file(str(path)))
+        yield _decode(str(path), read_file(str(path)), allow_utf16)
 
 
 def read_file(name: str) -> bytes:
@@ -107,7 +114,11 @@ def _read_limited(name: str, descriptor: int) -> bytes:
     raise _file_error(name, messages.TOO_LARGE.format(limit=MAX_BYTES, mib=MAX_BYTES // 1024 // 1024))
 
 
-def _decode(name: str, data: bytes) -> Source:
+def _decode(name: str, data: bytes, allow_utf16: SourceFilter | None) -> Source:
+    if allow_utf16 is not None and data.startswith(UTF16_MARKS):
+        with suppress(UnicodeDecodeError):
+            if allow_utf16(source := Source(name, data.decode("utf-16"))):
+                return source
     try:
         text = decode(data)
     except NotUtf8 as error:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.api.http.resources import attached_secrets
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
 from rmctl.controllers.expansion import expand
@@ -18,7 +19,10 @@ from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.names import Ref
 from rmctl.store import resources
+from rmctl.store.auth import secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db import meta
+from rmctl.store.db.tables import metadata
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_pool
 from tests.support.cli_runs import CliResult
@@ -98,6 +102,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     files = SecretFiles(tmp_path / "secrets", lambda: "key")
     monkeypatch.setenv("RMCTL_TOKEN", "operator-token")
     tokens = {"operator-token": Caller("otto", "operator"), "viewer-token": Caller("vera", "viewer")}
+    tokens["team-token"] = Caller("tess", "operator", projects=frozenset({"team"}))
     with serving(secrets=files, tokens=tokens) as server:
         server.put_pool()
         yield Shop(server, files, capsys)
@@ -164,6 +169,62 @@ def test_a_password_that_was_set_by_hand_is_not_overwritten_silently(shop: Shop)
     forced = shop.rmctl("apply -f compose.yaml --force-conflicts")
     assert "running jobs may have another value for db.DB_PASSWORD; run `rmctl restart bundle/shop`" in forced.err
     assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == PASSWORD
+
+
+def leave_expired_key(shop: Shop) -> None:
+    """Store the password as an apply did long ago, for a bundle that no longer exists."""
+    shop.files.put("default", "shop-compose", "db.DB_PASSWORD", PASSWORD)
+    shop.server.store.write(lambda tx: meta.put(tx, f"{secrets.MANAGED_PREFIX}default/shop-compose/db.DB_PASSWORD", 0))
+
+
+def sweep_after(shop: Shop, monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -> None:
+    """Make housekeeping run whenever this function returns."""
+    function = getattr(owner, name)
+
+    def call_and_sweep(*arguments: Any) -> Any:
+        result = function(*arguments)
+        secret_retention.collect_garbage(shop.files, shop.server.store.write)
+        return result
+
+    monkeypatch.setattr(owner, name, call_and_sweep)
+
+
+@pytest.mark.parametrize("step", ["attach", "list_unstored"])
+def test_a_sweep_during_an_apply_does_not_take_its_value(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    leave_expired_key(shop)
+    sweep_after(shop, monkeypatch, attached_secrets, step)
+    assert shop.rmctl("apply -f compose.yaml --delete-volumes").code == 0
+    assert shop.stored() == (["shop"], ["db.DB_PASSWORD"], ("db.DB_PASSWORD",))
+
+
+def test_a_sweep_during_secret_set_does_not_take_its_value(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    leave_expired_key(shop)
+    sweep_after(shop, monkeypatch, shop.files, "put")
+    shop.server.client.put(f"{API}/namespaces/default/secrets/shop-compose/db.DB_PASSWORD", json={"value": "by-hand"})
+    assert shop.stored() == ([], ["db.DB_PASSWORD"], ("db.DB_PASSWORD",))
+
+
+def test_values_stay_in_the_callers_projects_and_out_of_the_database(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RMCTL_TOKEN", "team-token")
+    for verb in ("plan", "apply"):
+        result = shop.rmctl(f"{verb} -f compose.yaml --pool local -p default")
+        assert (result.code, "the token is limited to project team" in result.err) == (3, True), result
+    assert shop.rmctl("apply -f compose.yaml --pool local -p team").code == 0
+    assert (shop.stored(), shop.files.keys("team", "shop-compose")) == (NOTHING, ("db.DB_PASSWORD",))
+    with shop.server.store.read() as tx:
+        rows = repr([list(tx.execute(table.select())) for table in metadata.sorted_tables])
+    assert ("set secret team/shop-compose db.DB_PASSWORD" in rows, PASSWORD in rows) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "."])
+def test_a_compose_file_may_be_utf_16(shop: Shop, name: str) -> None:
+    Path("compose.yaml").write_text(COMPOSE, encoding="utf-16", newline="\r\n")
+    assert shop.rmctl(f"apply -f {name} -o name")[:2] == (0, "bundle/shop\n")
+    assert shop.rmctl(f"convert {name}").code == 0
 
 
 def test_a_viewer_cannot_send_secret_values_with_a_plan(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -270,6 +331,8 @@ def test_apply_deletes_data_only_with_delete_volumes(shop: Shop, removed: str, v
     plan = shop.rmctl("plan -f compose.yaml")
     assert "would be deleted" in plan.out
     assert plan.err.endswith("Next: rmctl apply -f compose.yaml --delete-volumes\n")
+    (item,) = json.loads(shop.rmctl("diff -f compose.yaml -o json").out)["items"]
+    assert [lost["name"] for lost in item["deletesVolumes"]] == [volume.split()[1]]
     for flags in ("", "--force-conflicts", "--dry-run=server"):
         result = shop.rmctl(f"apply -f compose.yaml {flags}")
         assert (result.code, result.err.splitlines()[-2]) == (

@@ -9,7 +9,7 @@ from pathlib import Path
 from rmctl.cli.compose.local_files import LocalPath, PathKind
 from rmctl.cli.compose.translation import names
 from rmctl.cli.compose.translation.draft import MAX_SECRET_BYTES, BundleDraft, JobDraft
-from rmctl.cli.compose.translation.passwords import find_passwords
+from rmctl.cli.compose.translation.passwords import find_passwords, is_confidential_file
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES
@@ -24,13 +24,25 @@ def collect_private_files(bundle: BundleDraft) -> list[str]:
     for path in bundle.project.env_files:
         with suppress(OSError):  # an optional file that the loader could not read either
             bundle.private_files.add(bundle.files.inspect(path).resolved)
+    for env_file in bundle.project.service_env_files:
+        with bundle.reporting():
+            _warn_if_outside(bundle, str(env_file.file), Setting(env_file.entry, env_file.path))
     values = []
     for secret in bundle.document["secrets"].children:
         with bundle.reporting():
             if secret["file"].is_set:
                 bundle.private_files.add(_inspect(bundle, secret["file"].text, secret["file"]).resolved)
+                _warn_if_outside(bundle, secret["file"].text, secret["file"])
             values.append(_content(bundle, secret).strip())
     return values
+
+
+def _warn_if_outside(bundle: BundleDraft, path: str, origin: Setting) -> None:
+    """Compose uses such a file only on this machine, so the user may not expect it to leave."""
+    local = _inspect(bundle, path, origin)
+    if local.kind is not PathKind.MISSING and not _is_in_project(bundle, local, origin):
+        problem = "is outside the project directory, and its content is sent to the server"
+        bundle.warn(origin, f"{origin.scalar.quoted} {problem}")
 
 
 def translate_volumes(bundle: BundleDraft, job: JobDraft) -> None:
@@ -142,14 +154,13 @@ def _file_entry(bundle: BundleDraft, path: str, local: LocalPath, origin: Settin
         raise Rejected(origin, f"{origin.quoted} {_not_a_file(local)}")
     is_private = local.resolved in bundle.private_files
     text = _read(bundle, local, origin) if is_private or local.size_bytes <= MAX_SECRET_BYTES else ""
-    has_password = not local.is_executable and any(password in text for password in bundle.passwords)
-    mode = {"readOnly": True} if is_read_only else {}
-    if text and (is_private or has_password):
-        return {**bundle.store_secret(f"file.{names.volume_name(path)}", text, origin), **mode}
+    is_confidential = not local.is_executable and is_confidential_file(posixpath.basename(path), text, bundle.passwords)
+    if text and (is_private or is_confidential):  # only a read-only secret is readable by the image's own user
+        return {**bundle.store_secret(f"file.{names.volume_name(path)}", text, origin), "readOnly": True}
     if local.is_executable or bundle.text_bytes + local.size_bytes > MAX_BUNDLE_BYTES:
         return {"from": path, "upload": True}
     bundle.text_bytes += local.size_bytes
-    return {"from": path, **mode}
+    return {"from": path, "readOnly": True} if is_read_only else {"from": path}
 
 
 def translate_secrets_and_configs(bundle: BundleDraft, job: JobDraft) -> None:
@@ -222,9 +233,13 @@ def _mode(mount: Setting) -> str:
 def _inspect_in_project(bundle: BundleDraft, path: str, origin: Setting, remedy: str) -> LocalPath:
     if path.split("/", maxsplit=1)[0] == ".":
         local = _inspect(bundle, path, origin)
-        if local.resolved.is_relative_to(_inspect(bundle, ".", origin).resolved):
+        if _is_in_project(bundle, local, origin):
             return local
     raise Rejected(origin, f"{origin.quoted} is outside the project directory; {remedy}")
+
+
+def _is_in_project(bundle: BundleDraft, local: LocalPath, origin: Setting) -> bool:
+    return local.resolved.is_relative_to(_inspect(bundle, ".", origin).resolved)
 
 
 def _inspect(bundle: BundleDraft, path: str, origin: Setting) -> LocalPath:

@@ -21,6 +21,9 @@ INLINE_PASSWORDS = (
     re.compile(rf"--[\w.-]{{0,64}}{_OPTION} {_VALUE}", re.IGNORECASE),
 )
 """A password in a URL, a MySQL address, a connection string or an option. It is the last group that matched."""
+PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]{0,32}PRIVATE KEY")
+ENV_FILE_NAME = re.compile(r"\.env(\..+)?|.+\.env")
+NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 MIN_SEARCHED_LENGTH = 6
 """Shorter passwords are not searched for by value, because they also occur in ordinary text."""
 
@@ -35,6 +38,16 @@ class Span(NamedTuple):
 
 def is_password_name(name: str) -> bool:
     return bool(PASSWORD_WORD.search(PRODUCT_NAME.sub("_", name))) and not PUBLIC_NAME.fullmatch(name)
+
+
+def is_confidential_file(name: str, text: str, known: Iterable[str]) -> bool:
+    """Return True for a file with a password or a private key, and for an env file."""
+    if any(password in text for password in known):
+        return True
+    is_match = ENV_FILE_NAME.fullmatch(name) or any(
+        pattern.search(text) for pattern in (PRIVATE_KEY, *INLINE_PASSWORDS)
+    )
+    return bool(is_match) and not NOT_TEXT.search(text)
 
 
 def find_passwords(scalar: Scalar, known: Iterable[str] = (), previous_word: str = "") -> list[Span]:

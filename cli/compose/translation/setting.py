@@ -89,10 +89,13 @@ class Setting:
 
     @property
     def _public(self) -> Scalar:
+        self.reject_password()
+        return self.scalar
+
+    def reject_password(self) -> None:
         for span in from_variables(self.scalar):
             raise Rejected(
                 self,
                 f"${{{span.variable}}} looks like a password, and this value is stored in the bundle; "
                 "rename the variable if it is not secret",
             )
-        return self.scalar

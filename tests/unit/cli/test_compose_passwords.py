@@ -9,6 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from rmctl.cli.compose.conversion import convert
+from rmctl.cli.compose.loader import load, read_file
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.compose.translation.passwords import is_password_name
 from rmctl.resources.canonical_json import Document
@@ -120,12 +122,62 @@ def test_the_container_receives_the_argument_that_compose_would_pass(shop: Shop,
         "volumes: ['/a:/VALUE']",
         "tmpfs: /VALUE",
         "unknown: VALUE",
+        "environment: ['VALUE']",
+        "environment: ['A_VALUE=1']",
+        "sysctls: ['VALUE=1']",
+        "extra_hosts: ['VALUE:10.0.0.1']",
     ],
 )
 def test_a_password_in_any_other_field_is_an_error_that_does_not_show_it(shop: Shop, keys: str) -> None:
     conversion = shop.service(keys.replace("VALUE", "${DB_PASSWORD}"))
     assert [(finding.is_error, finding.location.line) for finding in conversion.findings] == [(True, 4)]
     assert PASSWORD not in repr(conversion)
+
+
+def test_a_password_is_not_shown_as_a_project_name_or_profile(shop: Shop) -> None:
+    shop.write("compose.yaml", "name: ${DB_PASSWORD}\nservices: {web: {image: app}}")
+    loaded = load([Path("compose.yaml")], environment={}, read=read_file, cwd=shop.directory)
+    assert [text.partition(" looks")[0] for text in findings(convert(loaded.project))] == [
+        "error 1 name: ${DB_PASSWORD}"
+    ]
+    conversion = shop.service("", "  db: {image: app, profiles: ['${DB_PASSWORD}']}")
+    assert findings(conversion) == ["warning 5 services.db: skipped; enable it with --profile ${DB_PASSWORD}"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("tls.pem", "-----BEGIN EC PRIVATE KEY-----\n"),
+        ("app/.env", "LEVEL=info\n"),
+        ("app.env", "LEVEL=info\n"),
+        ("app.conf", "url: db://app:hunter2@db\n"),
+    ],
+)
+def test_a_mounted_file_that_looks_confidential_becomes_a_secret(shop: Shop, name: str, text: str) -> None:
+    shop.write(name, text)
+    conversion = shop.service(f"volumes: ['./{name}:/a']")
+    (key,) = conversion.secret_values
+    assert (fields(conversion)["files"], conversion.secret_values[key]) == ({"/a": reference(key, readOnly=True)}, text)
+
+
+def test_a_binary_file_is_not_searched_for_patterns(shop: Shop) -> None:
+    shop.write("app.db", b"\xff\0password=hunter2")
+    conversion = shop.service("volumes: ['./app.db:/a:ro']")
+    assert (fields(conversion)["files"], findings(conversion)) == ({"/a": {"from": "./app.db", "readOnly": True}}, [])
+
+
+def test_sending_a_file_from_outside_the_project_draws_a_warning(tmp_path: Path) -> None:
+    Shop(tmp_path).write("outside", "A=1\n")
+    shop = Shop(tmp_path / "shop")
+    shop.write("inside.env", "B=1\n")
+    (shop.directory / "link").symlink_to("../outside")
+    keys = "env_file: [inside.env, ../outside]\nsecrets: [a, b]"
+    conversion = shop.service(keys, "secrets:\n  a: {file: link}\n  b: {file: inside.env}")
+    sent = "is outside the project directory, and its content is sent to the server"
+    assert findings(conversion) == [
+        f'warning 4 services.web.env_file: "../outside" {sent}',
+        f'warning 7 secrets.a.file: "./link" {sent}',
+    ]
 
 
 def test_secrets_and_files_that_contain_passwords_become_secret_files(shop: Shop) -> None:
