@@ -35,6 +35,18 @@ def _mounting(mix: Mix) -> list[Document]:
     return [entry for entry in mix.bundle["jobs"] if "/shared" in entry.get("container", {}).get("volumes", {})]
 
 
+def _set_active(mix: Mix, *, active: bool) -> None:
+    """Run `rmctl start` or `rmctl stop --now` for the bundle."""
+
+    def write(tx: Tx) -> None:
+        fields = {"active": active} | ({} if active else {"restartedAt": rfc3339(tx.now)})
+        for job in resources.list_all(tx, "job"):
+            if not (job.deleting or job.spec.node_service):
+                resources.replace(tx, job, document=job.document | fields)
+
+    mix.world.client.write(write)
+
+
 # Traits
 
 
@@ -102,14 +114,8 @@ def node_goes_silent(mix: Mix) -> None:
 
 @register(ACTIONS, 3)
 def stop_and_start(mix: Mix) -> None:
-    def set_active(tx: Tx, *, active: bool) -> None:
-        fields = {"active": active} | ({} if active else {"restartedAt": rfc3339(tx.now)})
-        for job in resources.list_all(tx, "job"):
-            if not (job.deleting or job.spec.node_service):
-                resources.replace(tx, job, document=job.document | fields)
-
-    mix.world.client.write(lambda tx: set_active(tx, active=False))
-    mix.later(lambda: mix.world.client.write(lambda tx: set_active(tx, active=True)))
+    _set_active(mix, active=False)
+    mix.later(lambda: _set_active(mix, active=True))
 
 
 @register(ACTIONS, 4, requires=("bundle_volume",))
@@ -133,6 +139,21 @@ def unmount_volume(mix: Mix) -> None:
             entry["container"]["volumes"] = volumes
         mix.bundle["volumes"] = [VOLUME]
         mix.apply()
+
+
+@register(ACTIONS, 5, requires=("bundle_volume",))
+def unmount_while_offline(mix: Mix) -> None:
+    """The bundle is stopped, so a volume's deletion does not have to wait for its unreachable node."""
+    _set_active(mix, active=False)
+    mix.world.scheduler.sleep(4.0)
+    for node in [node for node in mix.world.nodes if node.machine.volumes.list_all()][:1]:
+        node.link.cut()
+        if node.session is not None:
+            node.session.reset()
+        mix.world.disturb()
+        mix.later(node.link.restore, seconds=10.0)
+    unmount_volume(mix)
+    _set_active(mix, active=True)
 
 
 @register(ACTIONS, 3, requires=("bundle_volume",))
