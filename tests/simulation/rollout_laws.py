@@ -268,4 +268,5 @@ def _pin_key(owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec) -
     fields = (work.image, canonical(work.parameters), bool(work.secret_env), work.requirements.required_capacity)
     entry = work.entry if isinstance(work, JobSpec) else work.job_name
     container = work.container or Container()
-    return owner, entry, *fields, tuple(container.volumes), container.cap_add, spec.network, spec.restarted_at
+    blobs = tuple(filter(None, (getattr(file, "blob", None) for file in (work.files or {}).values())))
+    return owner, entry, *fields, blobs, tuple(container.volumes), container.cap_add, spec.network, spec.restarted_at
