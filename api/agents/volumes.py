@@ -12,14 +12,20 @@ from rmctl.store.errors import Corrupt
 
 
 def is_deleted(tx: Tx, volume: JobDirectory) -> bool:
-    """Return True unless the volume's bundle lists it. A volume without an ID matches any volume with its name."""
+    """Return True unless the volume's bundle lists it.
+
+    A volume without an ID is newer than the backup that the database was restored from. Nobody has asked to delete it,
+    so it is kept for as long as its bundle exists, as a job's volume is.
+    """
     name, _, role = volume.job.rpartition(".")
     try:
         bundle = resources.by_name(tx, Bundle, name, volume.project)
     except Corrupt:  # a damaged row must neither delete data nor keep the node from connecting
         return False
-    data = None if bundle is None else bundle.status.data.get(role)
-    return data is None or volume.volume not in data.volumes or volume.uid not in ("", data.volumes[volume.volume])
+    if bundle is None or not volume.uid:
+        return bundle is None
+    data = bundle.status.data.get(role)
+    return data is None or data.volumes.get(volume.volume) != volume.uid
 
 
 def list_deleted_volumes(before: Bundle, after: Bundle | None) -> Iterator[tuple[str, JobDirectory]]:

@@ -13,7 +13,7 @@ from rmctl.controllers.expansion import ExpectedJob, run_fingerprint
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, without
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.replica_data import ReplicaData
@@ -46,7 +46,7 @@ def plan_data(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView,
         if data.node is not None and data.node == before.node and _is_abandoned(bundle, before, view):
             plan, data = _start_over(plan, role, data, jobs, now)
         elif data.node is not None and (data.node in view.data_nodes or before.node is None):
-            data = data.model_copy(update={"restarted_at": bundle.spec.restarted_at})
+            data = data.model_copy(update={"restarted_at": _last_restart(bundle, data)})
         replicas = plan.replicas if data == NO_DATA else {**plan.replicas, role: data}
         plan = changed(plan, replicas=replicas, events=(*plan.events, *_events(role, before, data)))
     return plan
@@ -75,7 +75,12 @@ def _has_old_instance(job: Job) -> bool:
 def _is_abandoned(bundle: Bundle, data: ReplicaData, view: BundleView) -> bool:
     """Return True if an operator has declared the node lost, or has restarted the bundle since the node was deleted."""
     node = view.data_nodes.get(data.node or "")
-    return bundle.spec.restarted_at != data.restarted_at if node is None else node.status.given_up
+    return _last_restart(bundle, data) != data.restarted_at if node is None else node.status.given_up
+
+
+def _last_restart(bundle: Bundle, data: ReplicaData) -> float | None:
+    """A write that removes `restartedAt`, or sets an earlier one, is not a restart."""
+    return latest((bundle.spec.restarted_at, data.restarted_at))
 
 
 def _start_over(

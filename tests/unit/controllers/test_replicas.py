@@ -322,3 +322,24 @@ def test_an_idle_instance_is_retained_for_a_volume_that_no_job_mounts(fleet: Ela
     deploy(fleet, service("web", startMode="manual"), network=None)
     fleet.advance(10, step=5)
     assert not fleet.cloud.live_instances
+
+
+@pytest.mark.parametrize("age", [None, 60])
+def test_only_a_later_restart_abandons_the_data_on_a_deleted_node(fleet: ElasticFleet, age: int | None) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"], restartedAt=rfc3339(fleet.clock.time))
+    earlier = None if age is None else rfc3339(fleet.clock.time - age)
+    set_active(fleet, active=False)
+    fleet.join("b")
+    fleet.delete("node/a")
+    fleet.advance(5)
+    set_active(fleet, active=True)
+    fleet.apply(SHOP, {"restartedAt": earlier})
+    assert (running(fleet), fleet.get(SHOP).status.data["primary"].node) == ({}, "a")
+
+
+def test_a_volume_that_a_restored_backup_lacks_is_kept_while_its_bundle_exists(fleet: ElasticFleet) -> None:
+    disowned = JobDirectory("default", "shop.primary", "", "data")
+    deploy(fleet, service("db"))
+    assert not is_deleted(fleet, disowned)
+    fleet.delete(SHOP)
+    assert is_deleted(fleet, disowned)
