@@ -273,6 +273,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         )
     else:
         written = _replace(tx, live, target, options, lookups)
+        written = written.with_warnings(warn_of_empty_volumes(tx, written.resource, lookups))
     resource = written.resource
     if written.outcome != "unchanged":
         generations.mark_undone(tx, resource.uid, target.number, caller.name)

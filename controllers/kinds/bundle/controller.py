@@ -146,6 +146,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         state="deleting",
         replica_count=bundle.spec.replica_count,
         jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),
+        images=bundle.status.images,  # an undo may cancel the deletion
         data=bundle.status.data,
     )
     children = tuple(Delete(job.ref) for job in view.jobs if not job.deleting)

@@ -9,7 +9,9 @@ import pytest
 
 from rmctl.controllers.admission import expected_jobs
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -142,3 +144,19 @@ def test_jobs_with_the_same_volume_name_get_one_warning_that_it_is_not_shared(se
     warning = "jobs db, dump each get their own volume named data; to share it, list it in spec.volumes"
     assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {warning}"]
     assert warnings(served.apply(home(DB, dump, NIGHTLY))) == []
+
+
+def test_removing_a_bundle_volume_lists_it_and_undoing_that_warns_that_it_is_empty(served: ApiServer) -> None:
+    shared = a_document(name="home", spec=a_bundle(DB, volumes=["data"]))
+    moved = "volume data now belongs to the bundle, and starts empty: the data of db is not copied to it"
+    assert f"bundle/home: {moved}" in warnings(served.apply(shared))
+
+    def set_data(**data: ReplicaData) -> None:
+        served.store.write(lambda tx: resources.replace_status(tx, resources.get(tx, HOME), BundleStatus(data=data)))
+
+    set_data(primary=ReplicaData(node="n", volumes={"data": "id"}))
+    (item,) = served.apply(a_document(name="home", spec=a_bundle(NIGHTLY, volumes=[]))).json()["items"]
+    assert item["deletesVolumes"] == [{"name": "data", "replica": "home/primary", "node": "n"}]
+    set_data()
+    response = served.client.post(f"{API}/undo", json={"resources": [{"kind": "bundle", "name": "home", "to": 2}]})
+    assert "bundle/home: will start with empty volumes: data of home/primary" in warnings(response)
