@@ -92,7 +92,8 @@ def request_for(
 ) -> Request:
     """Build the job's placement request, given the other jobs in both replicas of its bundle.
 
-    `pin` is the node that holds the job's data. A co-located job may also be pinned to a node.
+    `pin` is the node that holds the job's data. A co-located job may also be pinned to a node. No node fits a job whose
+    own data and replica's data are on different nodes, because one of them would be empty.
 
     The first job of a co-located group to be placed requests capacity, ports and capabilities for the whole group.
     """
@@ -110,6 +111,11 @@ def request_for(
         for name in job_spec.requirements.required_capabilities
         if name != WHOLE_GPU
     ]
+    if spec.data_node is not None and not spec.keeps_own_data:
+        pin = spec.data_node
+    elif pin is not None and spec.data_node not in (None, pin):
+        excluded = {**(excluded or {}), pin: f"its replica's data is on {spec.data_node}"}
+        second_chance -= {pin}
     return Request(
         owner=owner_of(ref),
         pool=spec.pool,

@@ -263,12 +263,12 @@ def _siblings(bundle: Bundle, desired: ExpectedJob, change: BundleChange) -> lis
     ]
 
 
-def _data_node(desired: ExpectedJob, change: BundleChange) -> str | None:
-    """Return the node that holds the job's data, or that of the replica which it shares or would join."""
-    job = change.jobs.get(desired.key.wire)
+def _bound_spec(desired: ExpectedJob, change: BundleChange) -> JobSpec:
+    """Return the job's spec with the node of the replica that it shares or would join."""
     replica = (other.spec for other in change.jobs.values() if other.spec.role == desired.spec.role)
     bound = (spec.data_node for spec in replica if desired.spec.shares_replica)
-    return next(filter(None, (None if job is None else job.status.data_node, *bound)), None)
+    node = next(filter(None, bound), None)
+    return desired.spec if node is None else desired.spec.model_copy(update={"data_node": node})
 
 
 def _placed(
@@ -293,7 +293,8 @@ def _placed(
     allocated = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
     if job is not None and changed:
         release(reader, job, view)
-    request = request_for(ref, desired.spec, others, view, now=reader.now, pin=_data_node(desired, change))
+    pin = None if job is None else job.status.data_node
+    request = request_for(ref, _bound_spec(desired, change), others, view, now=reader.now, pin=pin)
     trace_text = ""
     if traced:  # ignore the job's current allocations
         with view.without(allocated) as reduced_view:

@@ -173,10 +173,13 @@ class JobSpec(Work, Spec):
     @property
     def keeps_data(self) -> bool:
         """Whether the job stores data that ties it to its node: a volume, or a directory under `network: private`."""
+        return bool(self.bundle_volumes) or self.keeps_own_data
+
+    @property
+    def keeps_own_data(self) -> bool:
+        """Whether the job stores such data outside its bundle volumes."""
         container = self.container
-        return container is not None and (
-            container.has_named_volumes or (self.network is not None and bool(container.writable_directories))
-        )
+        return container is not None and bool(self.own_volumes or (self.network and container.writable_directories))
 
     @property
     def is_placed_early(self) -> bool:

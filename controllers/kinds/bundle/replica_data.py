@@ -61,9 +61,10 @@ def _current_data(bundle: Bundle, role: str, desired: Sequence[JobSpec], jobs: S
     names |= {name for name in before.volumes if is_changing or (desired and name in bundle.spec.volumes)}
     prefix = f"{bundle.uid}.{bundle.generation}.{role}"
     volumes = {name: before.volumes.get(name, f"{prefix}.{name}") for name in sorted(names)}
-    if not (volumes or is_changing or any(spec.shares_replica and spec.keeps_data for spec in specs)):
+    storing = {spec.job_name for spec in specs if spec.shares_replica and spec.keeps_data}
+    if not (volumes or is_changing or storing):
         return NO_DATA
-    used = (job.status.data_node for job in jobs if job.spec.shares_replica and job.spec.keeps_data)
+    used = (job.status.data_node for job in jobs if job.spec.job_name in storing)
     return before.model_copy(update={"node": before.node or next(filter(None, used), None), "volumes": volumes})
 
 

@@ -53,7 +53,7 @@ def placement_request(
         excluded={**dict.fromkeys(view.unheard, messages.NOT_CONNECTED), **refused, **avoided, **lost},
         second_chance=_second_chances(status, view, refusals, now) - lost.keys(),
         now=now,
-        pin=status.data_node or _data_of_group(job, view),
+        pin=status.data_node or job.spec.data_node or _data_of_group(job, view),
     )
 
 

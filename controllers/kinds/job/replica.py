@@ -38,10 +38,13 @@ def track_data(builder: DecisionBuilder) -> DecisionBuilder:
     """Record the node on which an instance with data has run, so that the bundle can bind the replica to it.
 
     The record is dropped once that node is gone. The bundle's binding still applies, and only the bundle lifts it.
+    A job that mounts only bundle volumes follows that binding, wherever it has stored data before.
     """
     spec, node = builder.job.spec, builder.status.data_node
     if not spec.shares_replica:
         return builder
+    if spec.data_node is not None and not spec.keeps_own_data and node != spec.data_node:
+        return builder if node is None else builder.with_status(data_node=None)
     if node is not None:
         is_gone = node == spec.data_node and builder.view.node(node).given_up
         return builder.with_status(data_node=None) if is_gone else builder

@@ -343,3 +343,36 @@ def test_a_volume_that_a_restored_backup_lacks_is_kept_while_its_bundle_exists(f
     assert not is_deleted(fleet, disowned)
     fleet.delete(SHOP)
     assert is_deleted(fleet, disowned)
+
+
+def deploy_on_two_nodes(fleet: ElasticFleet, volume_of_init: str) -> None:
+    """Leave `init` completed with data on `a`, and `web` running with its own volume on `b`."""
+    fleet.join("b")
+    entries = service("init", volume_of_init, node="a"), service("web", "own", node="b")
+    deploy(fleet, *entries, volumes=["data"], network=None)
+    fleet.exit(INIT, 0)
+
+
+def test_a_job_that_switches_to_a_bundle_volume_moves_to_its_node(fleet: ElasticFleet) -> None:
+    deploy_on_two_nodes(fleet, "data")
+    deploy(fleet, service("init", "data", node="a"), service("web", "data"), volumes=["data"], network=None)
+    fleet.advance(5)
+    assert (running(fleet), fleet.get(WEB).status.data_node) == ({"a": ["web"]}, "a")
+
+
+def test_a_job_with_its_own_volume_elsewhere_does_not_get_an_empty_copy_of_a_bundle_volume(fleet: ElasticFleet) -> None:
+    deploy_on_two_nodes(fleet, "data")
+    entries = service("init", "data", node="a"), service("web", "own", "data")
+    deploy(fleet, *entries, volumes=["data"], network=None)
+    fleet.advance(5)
+    assert [start.spec.volume_ids for start in fleet.agents["b"].starts] == [{}]
+    assert "its replica's data is on a" in fleet.condition(WEB)[1]
+
+
+def test_jobs_that_switch_to_a_new_bundle_volume_start_on_one_node(fleet: ElasticFleet) -> None:
+    deploy_on_two_nodes(fleet, "own")
+    fleet.apply(INIT, {"active": False})
+    deploy(fleet, service("init", "data"), service("web", "data"), volumes=["data"], network=None)
+    fleet.advance(5)
+    used = [name for name, agent in fleet.agents.items() if any(start.spec.volume_ids for start in agent.starts)]
+    assert used == [fleet.get(SHOP).status.data["primary"].node]
