@@ -79,7 +79,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     for mate in colocated_jobs(builder):
-        is_due = mate.serves or (builder.job.spec.shares_replica and mate.mate.spec.shares_replica)
+        is_due = mate.serves or _shares_replica_with(builder, mate)
         if node in mate.lacking and is_due and mate.node is not None and mate.node not in own:
             reason = f"is moving to {mate.node} to join {job_display_name(mate.ref.name)}, which cannot run on {node}"
             builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
@@ -87,6 +87,10 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
                 builder = builder.with_status(attempt=builder.status.next_attempt)
                 return builder.adding(events=(Event("JobUpdated", reason),))
     return builder
+
+
+def _shares_replica_with(builder: DecisionBuilder, peer: Sibling) -> bool:
+    return builder.job.spec.shares_replica and peer.mate.spec.shares_replica
 
 
 def jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
@@ -104,10 +108,14 @@ def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
 
 
 def have_left(builder: DecisionBuilder, move: Move) -> bool:
-    """Return True if a co-located job has already begun to leave the source node, so that this job must move too."""
+    """Return True if a co-located job has already begun to leave the source node, so that this job must move too.
+
+    A job that shares the replica and was only rescheduled does not count: it does not start until this job stops.
+    """
     return move.ready and any(
         peer.node not in (None, move.source_node) or (peer.move is not None and peer.move.phase == "cutover")
         for peer in colocated_jobs(builder)
+        if peer.move is not None or not _shares_replica_with(builder, peer)
     )
 
 
