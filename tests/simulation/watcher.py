@@ -190,6 +190,8 @@ class Watcher:
                 phase, before = resource.status.phase, self._phases.get(resource.name)
                 (self._given_up.add if resource.status.given_up else self._given_up.discard)(resource.name)
                 (self._announced.add if is_reclaimed(resource) else self._announced.discard)(resource.name)
+                if resource.status.given_up:
+                    self._release_moves_from(resource.name)
                 if phase == "lost" and before != "lost":
                     self._lost(resource)
                 self._world.machines.laws.written(resource)
@@ -198,6 +200,16 @@ class Watcher:
                 self._phases[resource.name] = phase
             case _:
                 pass
+
+    def _release_moves_from(self, node: str) -> None:
+        """A move's target was placed before its source node was declared lost, but is told to start only after that."""
+        for move in (job.status.move for job in self.jobs.values()):
+            if (
+                move is not None
+                and move.target is not None
+                and (move.source_node, move.phase) == (node, "stoppingSource")
+            ):
+                self._given_up_at[move.target] |= {node}
 
     def _check_completion(self, before: Job | None, job: Job) -> None:
         """`completed` implies `exited` with code 0, both in the status and on the machine."""
