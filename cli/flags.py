@@ -28,6 +28,8 @@ class Flags(NamedTuple):
     output: str | None = None
     earlier_projects: tuple[str, ...] = ()
     """All but the last value of a repeated -p. Used only by commands that accept several projects."""
+    has_p: bool = False
+    """Whether the project was passed as -p, which means something else to compose."""
 
 
 def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
@@ -61,7 +63,7 @@ def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
             if field == "project" and flags.project is not None:
                 flags = flags._replace(earlier_projects=(*flags.earlier_projects, flags.project))
             update: dict[str, Any] = {field: value}
-            flags = flags._replace(**update)
+            flags = flags._replace(**update, has_p=flags.has_p or word.startswith("-p"))
     return flags, verb, rest
 
 

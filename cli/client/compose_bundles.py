@@ -1,4 +1,4 @@
-"""The extra steps for a bundle that comes from a compose file: its pool, the guard on its data, and its ports."""
+"""The extra steps for a bundle that comes from a compose file: its flags, pool, data guard and ports."""
 
 from __future__ import annotations
 
@@ -12,12 +12,31 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.client.undoing import Item, item_name
 from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.manifests.compose_options import ComposeOptions
+from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import Manifest
+from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
 from rmctl.cli.views.wire import name, spec, status
 from rmctl.resources.names import ROLES
 
 DEFAULT_POOL = "default"
+
+
+def load_manifests(
+    session: Session, files: Sequence[str], recursive: bool, options: ComposeOptions, *, names_only: bool = False
+) -> list[Manifest]:
+    """Load the files of a command's -f flags. Raises BadManifest."""
+    manifests = load(files, recursive=recursive, compose=options, names_only=names_only)
+    if any(manifest.is_compose for manifest in manifests):
+        warn_of_project_flag(session, options)
+    return manifests
+
+
+def warn_of_project_flag(session: Session, options: ComposeOptions) -> None:
+    """Warn if -p may have been meant as compose's project name."""
+    if session.flags.has_p and not options.name:
+        warn(f"-p selects the rmctl project, as -n does; the equivalent of compose's -p is --name {session.project}")
 
 
 def choose_pool(session: Session, manifests: Sequence[Manifest]) -> None:

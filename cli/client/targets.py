@@ -93,6 +93,8 @@ def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
         kind = find(kind_word)
     except UnknownKind as error:
         key = _primary_job_key(word)
+        if key is None and not error.near and (similar := _similar_job_name(word)):
+            error.hint = f"if you meant a job, use {similar}"
         if key is None or error.near:
             raise
         return Target(JOB, key.wire)
@@ -105,12 +107,29 @@ def _primary_job_key(name: str) -> JobKey | None:
     return JobKey(bundle, ROLES[0], job) if slash and not (label_problem(bundle) or label_problem(job)) else None
 
 
+def _bad_job_name(name: str) -> UsageError:
+    """Explain which part of the name is invalid or, if all of them are valid, which forms are accepted."""
+    problems = (
+        f'"{part}" is invalid: {problem}' for part in name.split("/") if part and (problem := label_problem(part))
+    )
+    problem = next(problems, messages.JOB_NAME) if "/" in name else messages.JOB_NAME
+    similar = _similar_job_name(name)
+    message = messages.BAD_NAME.format(kind=JOB.name, name=name, problem=problem)
+    return UsageError(message, hint=f"did you mean {similar}?" if similar else "")
+
+
+def _similar_job_name(name: str) -> str | None:
+    """Return the name as it would be after converting a compose file, if that makes it valid."""
+    similar = name.lower().replace("_", "-")
+    return similar if similar != name and (job_key(similar) or _primary_job_key(similar)) else None
+
+
 def wire_name(kind: KindName, name: str) -> str:
     """Return the name as it appears in URLs, where it needs no escaping. Raises UsageError if it is invalid."""
     if kind.name == JOB.name:
         key = job_key(name) or _primary_job_key(name)
         if key is None:
-            raise UsageError(messages.BAD_NAME.format(kind=kind.name, name=name, problem=messages.JOB_NAME))
+            raise _bad_job_name(name)
         return key.wire
     if all(kind.name != known.name for known in KINDS) and key_problem(name) is None:
         return to_wire_name(name)
@@ -140,9 +159,9 @@ def parse_job_reference(word: str, role: str | None) -> tuple[str, str, str]:
         case [bundle]:
             key = JobKey(bundle, role or ROLES[0], "")
         case _:
-            raise UsageError(messages.BAD_NAME.format(kind="job", name=word, problem=messages.JOB_NAME))
+            raise _bad_job_name(word)
     if any(label_problem(part) for part in (key.bundle, key.job or "x")):
-        raise UsageError(messages.BAD_NAME.format(kind="job", name=word, problem=messages.JOB_NAME))
+        raise _bad_job_name(word)
     return key
 
 

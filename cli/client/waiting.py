@@ -22,6 +22,7 @@ from rmctl.cli.views.wire import (
     metadata,
     namespace,
     ready,
+    spec,
     status,
     title,
 )
@@ -40,6 +41,8 @@ BLOCKING_REASONS = (
     "NodeSilent",
 )
 """Reasons on a job's Ready condition that explain why its bundle is not ready."""
+TROUBLED_STARTS = ("Starting", "StartDelayed", "StartFailed")
+"""Reasons on a starting job's blocker, which tell a troubled start from a normal one."""
 BUNDLE_LABEL = "rmctl/bundle"
 MAX_TOPICS = 4
 MAX_BUNDLES = 64
@@ -97,6 +100,7 @@ class WaitTracker:
         self.latest: dict[tuple[str, str, str], Document] = {}
         self.listed: set[tuple[str, str, str]] = set()
         self.reached: list[Document] = []
+        self.blocking_jobs: dict[tuple[str, str, str], Document] = {}
         self.is_limited = False
 
     def _key(self, target: Target) -> tuple[str, str, str]:
@@ -134,8 +138,10 @@ class WaitTracker:
         key = (change.kind, namespace(document), str(metadata(document).get("name")))
         if key not in self.pending:
             if change.kind == JOB.name and change.type != "DELETED" and _is_blocking(document):
+                self.blocking_jobs[key] = document
                 self._report(document)
-            else:
+            elif change.type == "DELETED" or not _is_retrying_start(document, self.blocking_jobs.get(key, {})):
+                self.blocking_jobs.pop(key, None)
                 self.progress.clear(title(document))
             return
         if change.type == "LISTED":
@@ -197,12 +203,16 @@ class WaitTracker:
             raise Stalled(f"{title(document)} {ready(document).message}", hint=f"rmctl why {title(document)}")
 
     def timeout_error(self, seconds: float) -> CliError:
-        """Build the timeout error, which describes the first pending target."""
+        """Build the timeout error, which describes the first pending target, and a job that is holding it up."""
         key, target = next(iter(self.pending.items()))
         state = ready(self.latest[key]) if key in self.latest else None
         cause = (
             f": {state.reason}{', ' + state.message if state.message else ''}" if state and state.reason != "-" else ""
         )
+        for job in self.blocking_jobs.values():
+            if key == (BUNDLE.name, namespace(job), spec(job).get("bundle")) and ready(job).message:
+                cause += f"; {title(job)} {ready(job).message}"
+                break
         hint = f"rmctl why {target}" if key in self.latest else ""
         return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", hint=hint)
 
@@ -220,7 +230,14 @@ def _is_blocking(job: Document) -> bool:
 
     A job that is being deleted counts only while an unresponsive node is delaying the deletion.
     """
-    return ready(job).reason in BLOCKING_REASONS or blocker(job).get("reason") == "Deleting"
+    reason, cause = ready(job).reason, blocker(job).get("reason")
+    return reason in BLOCKING_REASONS or cause == "Deleting" or (reason == "Starting" and cause in TROUBLED_STARTS)
+
+
+def _is_retrying_start(job: Document, blocked: Document) -> bool:
+    """Return True if a rejected start is being retried. Each attempt briefly clears the blocker."""
+    was_rejected = blocker(blocked).get("reason") == "Starting"
+    return was_rejected and ready(job).reason == "Starting" and status(job).get("phase") != "running"
 
 
 def _names(targets: Sequence[Target]) -> str:

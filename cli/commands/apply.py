@@ -11,7 +11,7 @@ import typer
 
 from rmctl.cli import messages
 from rmctl.cli.client import paths
-from rmctl.cli.client.compose_bundles import choose_pool, endpoint_lines, refuse_data_loss
+from rmctl.cli.client.compose_bundles import choose_pool, endpoint_lines, load_manifests, refuse_data_loss
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
@@ -37,14 +37,14 @@ from rmctl.cli.manifests.compose_options import (
     EnvFiles,
     Profiles,
 )
-from rmctl.cli.manifests.documents import load, locate_causes
+from rmctl.cli.manifests.documents import locate_causes
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe, warn
 from rmctl.cli.reporting import restore_keys
-from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, volume_name
+from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, restart_lines, volume_name
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import launch_lines, preview_lines
 from rmctl.cli.views.wire import Document, spec, title
@@ -107,7 +107,7 @@ def apply(
         raise UsageError(messages.DRY_RUN.format(text=dry_run))
     if undo_on_failure and (dry_run or not wait):
         raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
-    manifests = load(files, recursive=recursive, compose=ComposeOptions(env_files, profiles, pool, name))
+    manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
     if compose is not None and dry_run != "client":
         choose_pool(session, manifests)
@@ -291,7 +291,7 @@ def diff(
     """Show what `apply` would change, line by line. Exits 1 if there are differences."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
-    manifests = load(files, recursive=recursive, compose=ComposeOptions(env_files, profiles, pool, name))
+    manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     choose_pool(session, manifests)
     items = send(session, manifests, dry_run=True, force=force_conflicts)
     pairs = [(_fetch_live(session, item), item) for item in items]
@@ -314,7 +314,7 @@ def _fetch_live(session: Session, item: Item) -> Document | None:
 
 
 def _diff_document(live: Document | None, item: Item) -> dict[str, Any]:
-    effects = ("restarts", "ends", "deletes", "deletesVolumes", "secret", "kept")
+    effects = ("restarts", "reruns", "ends", "deletes", "deletesVolumes", "secret", "kept")
     return {
         **{key: item[key] for key in ("kind", "name", "project", "outcome", *effects) if key in item},
         "diff": "".join(line + "\n" for line in _diff_lines(live, item)),
@@ -407,7 +407,7 @@ def _plan(
     only: Sequence[str] = (),
 ) -> int:
     """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
-    manifests = load(files, recursive=recursive, compose=compose)
+    manifests = load_manifests(session, files, recursive, compose)
     output_format = session.output("json", "yaml")
     provisioning: Document = {}
     admission: Document = {}
@@ -460,8 +460,7 @@ def print_plan(items: Sequence[Item]) -> None:
         out_lines(_secret_lines(item, "would set"))
         out(safe(f"{item_name(item)} {PLANNED_OUTCOMES.get(str(item.get('outcome')), 'is valid')}"))
         out_lines(f"  {safe(line)}" for line in change_lines(item))
-        if item.get("restarts"):
-            out(safe(f"restarts: {', '.join(map(str, item['restarts']))}"))
+        out_lines(restart_lines(item))
         for text in _retained_field_lines(item):
             print_info(text)
         out_lines(f"  {line}" for line in preview_lines(item.get("preview") or {"fits": True}))

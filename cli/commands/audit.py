@@ -18,6 +18,8 @@ from rmctl.cli.typer_app import command_group
 
 CAPACITY, VERIFY = "capacity", "verify"
 app = command_group()
+CHECK_LABELS = {"folder": "directory"}
+"""The labels of the checks that have another name in the JSON output."""
 
 
 def audit(
@@ -101,10 +103,8 @@ def doctor(
     else:
         for name, findings in sections.items():
             out(name)
-            out_lines(
-                f"  {line}"
-                for line in table_lines([(finding.state, finding.what, finding.told) for finding in findings])
-            )
+            rows = [(state, CHECK_LABELS.get(what, what), message) for state, what, message in findings]
+            out_lines(f"  {line}" for line in table_lines(rows))
     if bundle is not None:
         print_info(
             f"wrote {safe(str(bundle))}; it omits secrets and the values of env, parameters, files and arguments"

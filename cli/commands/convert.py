@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
 
+from rmctl.cli.client.compose_bundles import warn_of_project_flag
 from rmctl.cli.client.session import Session
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.manifests.compose import read_compose
@@ -37,6 +38,7 @@ def convert(
     output_format = session.output("json", "yaml")
     options = ComposeOptions(env_files, profiles, pool, name)
     conversion = read_compose([*(files or ()), *(names or ())] or ["."], options)
+    warn_of_project_flag(session, options)
     document = conversion.document
     if session.explicit_project:
         document = {**document, "metadata": {**document["metadata"], "project": session.project}}

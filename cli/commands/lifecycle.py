@@ -12,7 +12,7 @@ from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.patching import patch, patch_resource, print_changed
 from rmctl.cli.client.restarts import restart_requests
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets
+from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets, parse_bundle_name
 from rmctl.cli.client.waiting import (
     COMPLETED,
     DEFAULT_TIMEOUT,
@@ -86,8 +86,19 @@ def stop(
     if not output_format:
         for target, job in () if now else running:
             print_info(safe(f"{target} {_describe_remaining_process(session, job)}"))
-        print_info(session.scope_commands(f"Next: rmctl start {str(targets[0]).partition('/')[2]}"))
+        print_info(session.scope_commands(f"Next: rmctl start {' '.join(_names_to_start(names, targets, jobs))}"))
     return code
+
+
+def _names_to_start(names: list[str], targets: list[Target], jobs: list[Document]) -> list[str]:
+    """Return the arguments that start the stopped jobs again. A bundle's name covers all but its manual jobs."""
+    bundles = {str(spec(job).get("bundle")) for job in jobs if spec(job).get("startMode") != "manual"}
+    bundles &= set(map(parse_bundle_name, names))
+    arguments = (
+        str(bundle) if (bundle := spec(job).get("bundle")) in bundles else str(target).partition("/")[2]
+        for target, job in zip(targets, jobs, strict=True)
+    )
+    return list(dict.fromkeys(arguments))
 
 
 def _has_process(job: Document) -> bool:

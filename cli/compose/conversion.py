@@ -118,6 +118,8 @@ def _add_jobs(bundle: BundleDraft) -> None:
                 raise Rejected(service, f'would become the job "{name}", as would "{owners[name]}"; rename one of them')
             else:
                 bundle.jobs[service.key] = JobDraft(name, service, {"jobName": name})
+                if name != service.key:
+                    bundle.warn(service, f'becomes the job "{name}"; use that name in rmctl commands')
     if not bundle.jobs:
         raise Rejected(services, "there are no services to run")
 

@@ -140,6 +140,7 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
         report.error(start, (), "the file is empty")
 
     services = find(merged, "services") or Mapping({}, start)
+    _warn_of_unknown_profiles(services, profiles, start, report)
     # Compose treats an empty variable as the profile "", so `profiles: ["${PROFILE}"]` is active by default.
     skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES") or [""], report))
     skipped_names = {service.name for service in skipped}
@@ -194,9 +195,22 @@ def _project_name(
     return rewritten(source, name) if isinstance(source, Scalar) else literal(name, start)
 
 
+def _warn_of_unknown_profiles(services: Node, requested: Sequence[str], start: Location, report: Report) -> None:
+    known = {profile for service in entries_of(services).values() for profile in _profiles(service, report)}
+    for profile in requested:
+        if profile not in (*known, "*", ""):
+            names = ", ".join(map(report.quote, sorted(known)))
+            choices = f"the project's profiles are {names}" if known else "the project has no profiles"
+            report.warn(start, (), f'no service has the profile "{profile}"; {choices}')
+
+
+def _profiles(service: Node, report: Report) -> tuple[str, ...]:
+    return tuple(report.key(item) for item in items_of(find(service, "profiles")) if isinstance(item, Scalar))
+
+
 def _skipped_services(services: Node, active: Sequence[str], report: Report) -> Iterator[SkippedService]:
     for name, service in entries_of(services).items():
-        profiles = tuple(report.key(item) for item in items_of(find(service, "profiles")) if isinstance(item, Scalar))
+        profiles = _profiles(service, report)
         if profiles and "*" not in active and not set(profiles) & set(active):
             yield SkippedService(name, profiles, service.location)
 

@@ -64,10 +64,16 @@ def volume_name(volume: Mapping[str, Any]) -> str:
     return f"volume {volume.get('name')} of {volume.get('job') or volume.get('replica')}"
 
 
+def restart_lines(item: dict[str, Any]) -> Iterator[str]:
+    """List the running jobs that a change restarts, and the completed jobs that it runs again."""
+    for action in ("restarts", "reruns"):
+        if item.get(action):
+            yield safe(f"{action}: {', '.join(map(str, item[action]))}")
+
+
 def interrupted_lines(item: dict[str, Any]) -> Iterator[str]:
     """List the jobs that a change restarts, stops or deletes, and the volumes that are deleted with them."""
-    if item.get("restarts"):
-        yield safe(f"restarts: {', '.join(map(str, item['restarts']))}")
+    yield from restart_lines(item)
     if item.get("ends"):
         yield safe(f"stops: {', '.join(str(running.get('job')) for running in item['ends'])}")
     if item.get("deletes"):

@@ -371,3 +371,51 @@ def test_wait_prints_where_the_ports_listen_except_in_json(shop: Shop) -> None:
         "shop/web listens on 10.0.0.17:5353/udp",
     ]
     assert json.loads(shop.rmctl("apply -f compose.yaml --wait -o json").out)["items"][0]["outcome"] == "unchanged"
+
+
+def test_switching_to_the_converted_manifest_restarts_only_the_jobs_that_use_a_secret(shop: Shop) -> None:
+    shop.rmctl("apply -f compose.yaml")
+    shop.start_jobs()
+    write("shop.yaml", shop.rmctl("convert --pool local").out)
+    assert shop.rmctl("diff -f shop.yaml").err == "restarts: shop/primary/db\n"
+
+
+def test_a_change_lists_the_completed_jobs_that_run_again(shop: Shop) -> None:
+    def complete(tx: Tx) -> None:
+        job = resources.get(tx, Ref("job", "shop.primary.db", "default"))
+        resources.replace_status(tx, job, JobStatus(phase="completed", ever_ran=True))
+
+    shop.rmctl("apply -f compose.yaml")
+    shop.start_jobs()
+    shop.server.store.write(complete)
+    write("compose.yaml", COMPOSE.replace("18180", "18181"))
+    assert shop.rmctl("diff -f compose.yaml").err == "restarts: shop/primary/web\n"
+    write("compose.yaml", COMPOSE.replace("busybox:1", "busybox:2"))
+    for verb in ("plan", "apply"):
+        assert "restarts: shop/primary/web\nreruns: shop/primary/db\n" in shop.rmctl(f"{verb} -f compose.yaml").out
+
+
+def test_a_stopped_bundle_is_started_by_its_name(shop: Shop) -> None:
+    shop.rmctl("apply -f compose.yaml")
+    shop.start_jobs()
+    assert shop.rmctl("stop shop --now").err == "Next: rmctl start shop\n"
+    by_job = shop.rmctl("stop shop/db shop/web --now")
+    assert by_job.err.splitlines()[-1] == "Next: rmctl start shop/primary/db shop/primary/web"
+
+
+@pytest.mark.parametrize("command", ["logs", "exec", "stop", "why", "describe job"])
+def test_a_service_name_that_is_not_a_job_name_gets_a_suggestion(shop: Shop, command: str) -> None:
+    result = shop.rmctl(f"{command} shop/db_migrate{' -- true' * (command == 'exec')}")
+    assert (result.code, "shop/db-migrate" in result.err) == (2, True), result.err
+    assert command == "why" or '"db_migrate" is invalid: expected lower-case letters' in result.err
+
+
+def test_why_suggests_the_kind_for_a_bundle_name(shop: Shop) -> None:
+    assert "such as bundle/shop" in shop.rmctl("why shop").err
+
+
+@pytest.mark.parametrize("command", ["convert", "validate", "apply", "delete"])
+def test_the_p_flag_draws_one_warning(shop: Shop, command: str) -> None:
+    flags = {"-p staging": 1, "-n staging": 0, "-p staging --name shop": 0}
+    warning = "the equivalent of compose's -p is --name staging"
+    assert {flag: shop.rmctl(f"{command} -f compose.yaml {flag}").err.count(warning) for flag in flags} == flags

@@ -168,6 +168,8 @@ def the_demo() -> dict[str, list[Object]]:
     manual = {"startMode": "manual"}
     message = "is stopped: run `rmctl start standby/primary/report` to start it"
     dormant = a_job("standby/primary/report", ("True", "Dormant", message), spec=manual, age=15, phase="dormant")
+    standby = a_bundle("standby", ("True", "Dormant", message), age=15)
+    standby["spec"]["jobs"] = [entry | manual for entry in standby["spec"]["jobs"]]
     return {
         "pools": [a_pool()],
         "spare-pools": [],
@@ -178,11 +180,7 @@ def the_demo() -> dict[str, list[Object]]:
             ),
             a_bundle("flaky", ("True", "AllRunning", "1 of 1 job running; 2 restarts in the last hour"), age=33),
             a_bundle("hello", ("True", "AllRunning", "1 of 1 job running"), age=38),
-            a_bundle(
-                "standby",
-                ("True", "Dormant", "is stopped: run `rmctl start standby/primary/report` to start it"),
-                age=15,
-            ),
+            standby,
             a_bundle("ultra-hd", ("False", "NoFit", "0 of 1 job running, 1 waiting"), age=16),
         ],
         "jobs": [

@@ -30,6 +30,8 @@ class BundlePresenter(Presenter[Bundle]):
         if self.ready.reason != "Dormant":
             return self.ready.message + expiry
         spec = self.resource.spec
+        if any(entry.start_mode != "manual" for entry in spec.jobs):
+            return f"start it with `rmctl start {self.resource.name}`{expiry}"
         role = "primary" if spec.resilience_policy is None else "backup"
         first = JobKey(self.resource.name, role, min(name for entry in spec.jobs for name in entry.members))
         return f"start it with `rmctl start {first.display_name}`{expiry}"

@@ -81,7 +81,7 @@ class JobPresenter(Presenter[Job]):
         job = self.resource
         spec, status, requirements = job.spec, job.status, job.spec.requirements
         owner = Ref("node-service", spec.bundle) if spec.node_service else Ref("bundle", spec.bundle, job.project)
-        yield Fact("Bundle", f"{spec.bundle}, generation {self.generation}", owner)
+        yield Fact("Bundle", spec.bundle, owner)
         yield Fact("Role", spec.role)
         if status.node:
             yield Fact(
@@ -99,6 +99,7 @@ class JobPresenter(Presenter[Job]):
         yield from batch.facts(job)
         yield from _schedule_facts(job)
         yield from _history_facts(job, self.now)
+        yield Fact("Generation", self.generation)
 
     def details(self, tx: Tx) -> Iterable[Section]:
         job = self.resource

@@ -291,6 +291,8 @@ def result_document(written: writes.WriteResult) -> Document:
         result["project"] = ref.project
     if written.interrupted.restarts:
         result["restarts"] = [running.job for running in written.interrupted.restarts]
+    if written.interrupted.reruns:
+        result["reruns"] = [completed.job for completed in written.interrupted.reruns]
     if written.interrupted.ends:
         result["ends"] = [running.to_document() for running in written.interrupted.ends]
     if written.interrupted.deletes:

@@ -127,6 +127,8 @@ class Interrupted(NamedTuple):
     ends: tuple[AffectedJob, ...] = ()
     deletes: tuple[AffectedJob, ...] = ()
     bundle_volumes: tuple[LostVolume, ...] = ()
+    reruns: tuple[AffectedJob, ...] = ()
+    """The completed jobs that will run again."""
 
     @property
     def volumes(self) -> tuple[LostVolume, ...]:
@@ -163,6 +165,7 @@ def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrup
                 tuple(job for interrupted in bundles for job in interrupted.restarts),
                 tuple(job for interrupted in bundles for job in interrupted.ends),
                 tuple(job for interrupted in bundles for job in interrupted.deletes),
+                reruns=tuple(job for interrupted in bundles for job in interrupted.reruns),
             )
         case "node-service":
             return Interrupted(ends=tuple(_jobs_on_deselected_nodes(tx, written)))
@@ -198,7 +201,8 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
         if not job.deleting
     }
     running = {key: job for key, job in jobs.items() if job.status.phase in RUNNING_PHASES}
-    runs = {key: job.status.run_fingerprint for key, job in running.items()}
+    completed = {key: job.spec for key, job in jobs.items() if job.status.phase == "completed"}
+    runs = {key: job.status.run_fingerprint for key, job in jobs.items()}
     interrupted = interruptions({key: job.spec for key, job in running.items()}, new_jobs, runs)
     retained = {new_job.key for new_job in new_jobs}
     current, desired = [job.spec for job in jobs.values()], [new_job.spec for new_job in new_jobs]
@@ -216,4 +220,5 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
     deleted = [key for key in jobs if key not in retained and key not in running]
     volumes = removed_bundle_volumes(bundle, jobs.values(), bundle.spec) if isinstance(bundle, Bundle) else ()
     restarted = affected((*interrupted.restarts, *dependents))
-    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), tuple(volumes))
+    reruns = affected(interruptions(completed, new_jobs, runs).restarts)
+    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), tuple(volumes), reruns)

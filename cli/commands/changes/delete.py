@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.compose_bundles import refuse_data_loss
+from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
 from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, preview_deletions, request_deletions
 from rmctl.cli.client.fetching import select_targets
 from rmctl.cli.client.session import Session
@@ -17,7 +17,6 @@ from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, DeleteVolumes, EnvFiles
-from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
@@ -140,7 +139,7 @@ def _targets(
         raise UsageError("nothing to delete: specify KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
     if what:
         return named_targets(what, session.kind)
-    manifests = load(files, recursive=recursive, compose=compose, names_only=True)[::-1]
+    manifests = load_manifests(session, files, recursive, compose, names_only=True)[::-1]
     targets = [target_named(session.kind(manifest.kind), manifest.name, manifest.project) for manifest in manifests]
     bundle = next((manifest.name for manifest in manifests if manifest.is_compose), None)
     if bundle is not None and not delete_volumes:

@@ -106,6 +106,8 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     local = _inspect_in_project(bundle, source, mount["source"], "use an absolute path on the node, or a named volume")
     if local.kind is PathKind.MISSING and mount["bind"]["create_host_path"].is_false:
         raise Rejected(mount, f"{shown} does not exist")
+    if local.kind is PathKind.MISSING and mount["read_only"].flag and not _has_writer(bundle, source):
+        raise Rejected(mount, f"{shown} does not exist, and is only mounted read-only; correct the path, or create it")
     if local.kind in (PathKind.MISSING, PathKind.EMPTY_DIRECTORY):
         name = _bundle_volume(bundle, source, mount)
         state = "does not exist" if local.kind is PathKind.MISSING else "is empty"
@@ -122,6 +124,12 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     job.put("files", target, entry, mount)
     if not is_read_only:
         bundle.warn(mount, f"{shown} is copied to the node and cannot store data; add :ro, or use a named volume")
+
+
+def _has_writer(bundle: BundleDraft, source: str) -> bool:
+    mounts = (mount for job in bundle.jobs.values() for mount in job.service["volumes"].children)
+    writable = (mount for mount in mounts if mount["type"].text == "bind" and not mount["read_only"].flag)
+    return any(_host_path(bundle, mount["source"]) == source for mount in writable)
 
 
 def _host_path(bundle: BundleDraft, source: Setting) -> str:

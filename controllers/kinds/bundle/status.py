@@ -122,7 +122,8 @@ def ready_condition(
     if job_counts.scheduled and job_counts.dormant == len(services):
         return condition("Ready", True, "Scheduled", summary + _failed_runs(jobs))
     if job_counts.dormant == job_counts.total:
-        return condition("Ready", True, "Dormant", dormant(job_display_name(jobs[0])))
+        is_manual = all(job.spec.start_mode == "manual" for job in jobs)  # `rmctl start BUNDLE` skips manual jobs
+        return condition("Ready", True, "Dormant", dormant(job_display_name(jobs[0]) if is_manual else bundle.name))
     if job_counts.completed == job_counts.total:
         return condition("Ready", True, "Completed", "all jobs completed" if job_counts.total > 1 else "job completed")
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.messages import refused_start
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
@@ -55,7 +56,11 @@ def describe_refusals(refusals: Sequence[Refusal]) -> str:
     nodes: dict[str, list[str]] = {}
     for refusal in refusals:
         nodes.setdefault(refusal.reason, []).append(refusal.node)
-    return "; ".join(f"{reason} on {', '.join(names)}" for reason, names in nodes.items())
+    ends_in_advice = {refusal.reason for refusal in refusals if refusal.unshared}
+    return "; ".join(
+        f"{', '.join(names)} {refused_start(reason)}" if reason in ends_in_advice else f"{reason} on {', '.join(names)}"
+        for reason, names in nodes.items()
+    )
 
 
 def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:

@@ -191,6 +191,8 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
     ):
         event = Event("JobUpdated", _became_ready(row))
         builder = builder.adding(events=(event,), enqueue=colocation.jobs_to_follow(builder, claim.node))
+    if row.state == "running" and row.not_ready_detail:
+        builder = builder.blocked_by("StartDelayed", row.not_ready_detail)
     if is_running and node.silent:
         builder = builder.blocked_by("NodeSilent", describe_silence(builder, claim.instance, claim.node))
     silent = silent_condition(builder, claim.instance, claim.node, "is running on" if is_running else "is starting on")

@@ -140,6 +140,8 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     pulled = next((record.target for record in pulls if record.state == "applied"), None)
     pulling = next((record for record in pulls if not record.final and record.code != PULL_REFUSED), None)
     if pulled is None and pulling is not None:
+        if pulling.error:
+            builder = builder.blocked_by("StartFailed" if pulling.code else "StartDelayed", pulling.error)
         return builder.deferring(cause, "Pulling", pulling.error or _describe_pull(builder.job.spec)), None
     refusals = _refusals(pulls, image, builder.now)
     node, problem = _find_node(builder, pulled, refusals)

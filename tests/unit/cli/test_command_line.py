@@ -39,7 +39,7 @@ def test_the_clients_built_in_kinds_match_the_registry() -> None:
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
-        ("get jobs -o json -p news", (Flags(project="news", output="json"), "get", ["jobs"])),
+        ("get jobs -o json -p news", (Flags(project="news", output="json", has_p=True), "get", ["jobs"])),
         ("-n news get jobs -ojson", (Flags(project="news", output="json"), "get", ["jobs"])),
         ("--server=unix:/s get --output=wide jobs", (Flags(server="unix:/s", output="wide"), "get", ["jobs"])),
         ("get job -- -h -o json", (Flags(), "get", ["job", "--", "-h", "-o", "json"])),
@@ -55,7 +55,7 @@ def test_the_clients_built_in_kinds_match_the_registry() -> None:
         ("logs -n 5 a/b", (Flags(), "logs", ["--tail", "5", "a/b"])),
         ("logs -n5 a/b", (Flags(), "logs", ["--tail", "5", "a/b"])),
         ("logs -n news a/b", (Flags(project="news"), "logs", ["a/b"])),
-        ("logs -p 5 a/b", (Flags(project="5"), "logs", ["a/b"])),
+        ("logs -p 5 a/b", (Flags(project="5", has_p=True), "logs", ["a/b"])),
         ("get -n 5 jobs", (Flags(project="5"), "get", ["jobs"])),
         ("--help", (Flags(), None, ["--help"])),
     ],
@@ -107,7 +107,7 @@ def test_an_invalid_name_is_rejected_before_it_reaches_a_url(name: str, problem:
     assert usage_error(lambda: targets(["pool", name], find)) == f'pool name "{name}": {problem}'
 
 
-@pytest.mark.parametrize("name", ["ch-1/standby/encode", "ch-1", "ch-1.encode", "a/b/c/d", "A/b"])
+@pytest.mark.parametrize("name", ["ch-1/standby/encode", "ch-1", "ch-1.encode", "a/b/c/d"])
 def test_a_job_name_requires_a_bundle_and_a_valid_role(name: str) -> None:
     expected = f'job name "{name}": expected BUNDLE/JOB or BUNDLE/ROLE/JOB, where ROLE is primary or backup'
     assert usage_error(lambda: targets(["job", name], find)) == expected

@@ -143,7 +143,9 @@ def test_a_server_error_is_located_by_its_longest_known_prefix(shop: Shop) -> No
 def test_a_service_keeps_every_host_name(shop: Shop) -> None:
     rest = "  My_db: {image: app, container_name: store, networks: {default: {aliases: [sql]}}}"
     conversion = shop.service("links: ['My_db:database']", rest)
-    assert findings(conversion) == []
+    assert findings(conversion) == [
+        'warning 5 services.My_db: becomes the job "my-db"; use that name in rmctl commands'
+    ]
     assert fields(conversion) == {"after": {"my-db": "ready"}}
     assert fields(conversion, 1) == {
         "jobName": "my-db",
@@ -155,7 +157,7 @@ def test_a_service_keeps_every_host_name(shop: Shop) -> None:
     ("keys", "rest", "expected"),
     [
         ("", "  Web: {image: app}", 'error 5 services.Web: would become the job "web", as would "web"'),
-        ("scale: 2", "  web_2: {image: app}", 'error 5 services.web_2: "web-2" clashes with a replica of "web"'),
+        ("scale: 2", "  web-2: {image: app}", 'error 5 services.web-2: "web-2" clashes with a replica of "web"'),
         ("container_name: db", DB, 'error 4 services.web.container_name: "db" already resolves to "db"'),
         ("hostname: db", DB, 'warning 4 services.web.hostname: other services resolve this name to "db"'),
         (
@@ -191,7 +193,7 @@ def test_services_that_affect_each_other_draw_a_finding(shop: Shop, keys: str, r
 def test_long_names_are_shortened_and_stay_distinct(shop: Shop) -> None:
     services = "".join(f"  {'a' * 70}{end}: {{image: app, environment: [PASSWORD={end}]}}\n" for end in "bc")
     conversion = shop.convert(f"services:\n{services}")
-    assert findings(conversion) == []
+    assert [finding.message[:15] for finding in conversion.findings] == ["becomes the job"] * 2
     assert [len(job["jobName"]) for job in conversion.document["spec"]["jobs"]] == [63, 63]
     assert [(len(key), value) for key, value in conversion.secret_values.items()] == [(63, "b"), (63, "c")]
 

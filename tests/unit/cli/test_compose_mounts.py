@@ -85,6 +85,7 @@ def test_configs_become_read_only_files(shop: Shop) -> None:
         ("'data:/a', './data:/b'", '"./data" and "data" would both become the volume "data"; rename one of them'),
         ("'./site:/a:ro', 'data:/a/cache'", '"/a/cache" does not exist in the read-only directory at "/a"'),
         ("'./site:/a:ro', './site/index.html:/a/b:ro'", '"/a/b" cannot be inside "/a", which is mounted read-only'),
+        ("'./ngnix.conf:/a:ro'", '"./ngnix.conf" does not exist, and is only mounted read-only; correct the path'),
         ("'data:/rmctl'", '"/rmctl" is reserved'),
         ("'data:/tmp'", '"/tmp" is already mounted at compose.yaml:4'),
         ("{type: npipe, source: a, target: /a}", '"npipe" is not supported'),
@@ -107,3 +108,9 @@ def test_nested_local_paths_draw_a_warning(shop: Shop) -> None:
     assert findings(shop.service("volumes: ['./a:/a', './a/b:/b']"))[-1] == (
         'warning 4 services.web.volumes: "./a/b" is a separate volume, so its files do not appear in "./a"'
     )
+
+
+def test_a_missing_path_may_be_read_only_if_another_service_writes_to_it(shop: Shop) -> None:
+    conversion = shop.service("volumes: ['./certs:/a:ro']", "  issuer: {image: app, volumes: ['./certs/:/b']}")
+    assert fields(conversion) == {"container": {"volumes": {"/a": "certs:ro"}}}
+    assert [finding.is_error for finding in conversion.findings] == [False, False]

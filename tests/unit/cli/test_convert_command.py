@@ -62,3 +62,16 @@ def test_a_rejected_project_prints_no_bundle(rmctl: Rmctl, tmp_path: Path) -> No
     result = rmctl("convert", "-f", str(path))
     assert (result.code, result.out) == (2, "")
     assert "compose.yaml:3: services.web.build: rmctl does not build images" in result.err
+
+
+def test_a_renamed_service_and_an_unknown_profile_draw_warnings(
+    rmctl: Rmctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("compose.yaml").write_text("services:\n  db_migrate: {image: app, profiles: [tools, debug]}", encoding="utf-8")
+    result = rmctl("convert", "--profile", "debgu", "--profile", "tools")
+    assert result.code == 0
+    assert [line.partition("warning: ")[2] for line in result.err.splitlines()] == [
+        'compose.yaml: no service has the profile "debgu"; the project\'s profiles are "debug", "tools"',
+        'compose.yaml:2: services.db_migrate: becomes the job "db-migrate"; use that name in rmctl commands',
+    ]

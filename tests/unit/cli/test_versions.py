@@ -72,3 +72,9 @@ def test_doctor_names_the_outdated_agents() -> None:
         Finding("ok", "agents", "1 of 1 up to date")
     ]
     assert list(agents({"version": "0.1.0"})) == []
+
+
+def test_doctor_prints_directory_but_keeps_the_name_in_json(rmctl: Rmctl, tmp_path: Path) -> None:
+    text = rmctl("doctor", "--data", str(tmp_path)).out
+    assert ["ok", "directory"] in [line.split()[:2] for line in text.splitlines()]
+    assert '"what": "folder"' in rmctl("doctor", "--data", str(tmp_path), "-o", "json").out

@@ -121,3 +121,20 @@ def test_waiting_for_a_job_to_complete_ends_if_its_bundle_is_broken() -> None:
     wait = WaitTracker([Target(JOB, name(broken.document))], COMPLETED, "default")
     with pytest.raises(Stalled, match="job/hello/primary/web will not be scheduled: bundle/hello is broken"):
         wait.observe(broken)
+
+
+@pytest.mark.parametrize("reason", ["Starting", "StartDelayed", "StartFailed"])
+def test_a_troubled_start_is_explained_during_the_wait_and_at_the_timeout(
+    reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    starting = bundle_change("False", "Starting", "0 of 1 job running")
+    troubled = job_change("False", "Starting", "is starting on n: why", blocker={"reason": reason, "message": "why"})
+    wait = wait_after(READY, starting, troubled)
+    assert capsys.readouterr().err.splitlines()[1:] == ["job/hello/primary/web  Starting: is starting on n: why"]
+    timeout = "bundle/hello has not reached Ready after 2s: Starting, 0 of 1 job running"
+    explained = f"{timeout}; job/hello/primary/web is starting on n: why"
+    assert str(wait.timeout_error(2)) == explained
+    wait.observe(job_change("False", "Starting", "is starting on n", phase="starting"))
+    assert str(wait.timeout_error(2)) == (explained if reason == "Starting" else timeout), "only a rejection recurs"
+    wait.observe(job_change("False", "Starting", "is running on n but is not ready yet", phase="running"))
+    assert str(wait.timeout_error(2)) == timeout

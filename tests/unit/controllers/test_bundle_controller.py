@@ -64,7 +64,7 @@ def test_the_ready_message_includes_zones_and_restarts() -> None:
         ("running", (False, "NotReady"), ("False", "Recovering", "0 of 1 job running")),
         ("backoff", (False, "CrashLooping"), ("False", "CrashLooping", "0 of 1 job running")),
         ("running", (None, "NodeSilent"), ("Unknown", "NodeSilent", "0 of 1 job running")),
-        ("dormant", (True, "Dormant"), ("True", "Dormant", "is stopped: run `rmctl start ch/primary/web` to start it")),
+        ("dormant", (True, "Dormant"), ("True", "Dormant", "is stopped: run `rmctl start ch` to start it")),
         ("completed", (True, "Completed"), ("True", "Completed", "job completed")),
     ],
 )

@@ -122,6 +122,7 @@ def test_transient_pull_failure_is_retried_on_the_same_node() -> None:
     home = env.job.status.node or ""
     env.respond(pull_on(env, home), "pending", code="PULL_FAILED", error="nginx:1.27: 503").run()
     assert (list(pulls(env)), env.condition_tuple("Stalled")) == ([home], None)
+    assert (env.condition_tuple()[1], env.job.blocker_for("StartFailed")) == ("Starting", "nginx:1.27: 503")
 
 
 def test_image_is_pulled_on_another_node_if_the_target_stops_responding() -> None:
@@ -191,7 +192,8 @@ def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, c
     second = env.job.status.node
     env.respond("start/1/2", "rejected", code=other, error=UNSHARED).run()
     env.after(5).run()
-    problem = f"{UNSHARED} on {first}, {second}. {remedy}, then run `rmctl restart ch/primary/web` to retry immediately"
+    rejection = f"{first}, {second} rejected the start: {UNSHARED}"
+    problem = f"{rejection}. {remedy}, then run `rmctl restart ch/primary/web` to retry immediately"
     assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", cause, f"cannot start: {problem}"),
         ("True", cause, problem),

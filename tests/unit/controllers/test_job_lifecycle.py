@@ -371,3 +371,13 @@ def test_first_job_of_a_group_picks_a_node_that_fits_all_members() -> None:
     follower = JobStage(a_job(coLocateWith=["log"])).node("node-a", vcpu=2).node("node-b", vcpu=4)
     follower.sibling("ch.primary.log", on="node-b", coLocateWith=["web"]).run()
     assert follower.job.status.node == "node-b"
+
+
+def test_a_failing_probe_is_the_blocker_until_the_job_is_ready() -> None:
+    env = stage()
+    env.run()
+    env.respond("start/1/1", "applied").run()
+    env.report("running", not_ready_detail="tcp 8101 refuses").run()
+    assert env.job.blocker_for("StartDelayed") == "tcp 8101 refuses"
+    env.report("ready").run()
+    assert env.job.status.blocker is None
