@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.disruption import co_located, is_serving
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.kinds.bundle import Bundle
@@ -124,6 +124,15 @@ def awaits_dependencies(job: Job) -> bool:
         return False
     is_new = job.status.run_fingerprint != run_fingerprint(job.spec)
     return is_new or not (job.status.dependencies_met or job.status.verdict)
+
+
+def replica_dependencies(job: Job, siblings: Sequence[Job]) -> list[Job]:
+    """Return the jobs that share the replica's node with this job, and that its `after` requires to be ready."""
+    if not job.spec.after or not job.spec.shares_replica:
+        return []
+    entries = {EntryKey.parse(name, job.spec.bundle) for name, goal in job.spec.after.items() if goal == "ready"}
+    mates = (other for other in co_located(job, siblings) if other.spec.shares_replica and other.status.shares_replica)
+    return [other for other in mates if EntryKey(other.spec.bundle, other.spec.entry) in entries]
 
 
 def is_address_used_elsewhere(reader: Reader, project: str, spec: JobSpec) -> bool:

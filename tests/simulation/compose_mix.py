@@ -6,9 +6,9 @@ from tests.simulation import compose_features
 from tests.simulation.dependency_laws import DependencyLaws
 from tests.simulation.laws import Laws
 from tests.simulation.mix import Mix
-from tests.simulation.replica_laws import PermissionLaws, PrivateNetworkLaws, VolumeLaws
+from tests.simulation.replica_laws import PermissionLaws, PrivateNetworkLaws, StartOrderLaws, VolumeLaws
 
-COMPOSE_LAWS: tuple[type[Laws], ...] = (DependencyLaws, PrivateNetworkLaws, VolumeLaws, PermissionLaws)
+COMPOSE_LAWS: tuple[type[Laws], ...] = (DependencyLaws, PrivateNetworkLaws, StartOrderLaws, VolumeLaws, PermissionLaws)
 
 
 class ComposeMix(Mix):

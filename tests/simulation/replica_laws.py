@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.providers.agent_commands import StartJob
@@ -14,6 +14,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
+from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
 
 if TYPE_CHECKING:
@@ -50,6 +51,66 @@ class PrivateNetworkLaws(_LossAware):
             if shares and other.role == spec.role and process.facts.id not in self.written_off:
                 where = f"{process.command.job} is running on {process.facts.node}"
                 self.world.fail(f"a replica runs on two nodes: {command.job} starts on {agent.name}, but {where}")
+
+
+class _Boot(NamedTuple):
+    node: str
+    number: int
+
+
+class StartOrderLaws(_LossAware):
+    """On another node or after a reboot, a job in a private network starts only once its dependencies are ready.
+
+    A dependency is excused if it was stopped, or had ended, at some point since the job's previous start.
+    """
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._previous: dict[str, tuple[_Boot, str]] = {}
+        """Where each job last started, and the ID of that run."""
+        self._seen: dict[str, set[tuple[str, _Boot | None]]] = {}
+        """For each job, where its dependencies have been ready since then. None means that one was excused."""
+
+    def notified(self, note: object) -> None:
+        super().notified(note)
+        if isinstance(note, ResourceWritten) and isinstance(note.resource, Job):
+            for job in self.world.watcher.jobs.values():
+                self._observe(job)
+
+    def _observe(self, job: Job) -> None:
+        for other in self._dependencies(job):
+            seen, status = self._seen.setdefault(job.uid, set()), other.status
+            is_stopped = other.deleting or not other.spec.active or other.spec.placing_stopped
+            is_apart = not (other.spec.network and job.spec.network and status.shares_replica)
+            if is_stopped or is_apart or status.phase in ("completed", "dropped"):
+                seen.add((other.uid, None))
+            elif status.node is not None and ready_instance(other) is not None:
+                seen.add((other.uid, _Boot(status.node, self.world.node(status.node).machine.boot)))
+
+    def _dependencies(self, job: Job) -> list[Job]:
+        entries = [name for name, goal in job.spec.after.items() if goal == "ready"]
+        others = self.world.watcher.jobs.values() if entries else ()
+        replica = (other for other in others if (other.owner, other.spec.role) == (job.owner, job.spec.role))
+        return [other for other in replica if other.spec.entry in entries]
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        job = self.world.watcher.jobs.get(command.job_uid)
+        if job is None or not command.spec.network or command.instance in self.written_off:
+            return
+        here, run = _Boot(agent.name, agent.machine.boot), command.instance.rpartition(".")[0]
+        before, previous_run = self._previous.get(job.uid, (here, run))
+        self._previous[job.uid] = here, run
+        seen = self._seen.pop(job.uid, set())
+        self._observe(job)
+        last = job.status.last_exit
+        is_rebooted = here != before and last is not None and last.cause in ("nodeLost", "nodeShutdown")
+        if run != previous_run or not (here.node != before.node or is_rebooted):
+            return
+        met = {uid for uid, boot in seen if boot is None or (boot.node == here.node and boot != before)}
+        for other in self._dependencies(job):
+            self.world.counts["ordered starts of a replica"] += 1
+            if other.uid not in met:
+                self.world.fail(f"{command.job} starts again on {agent.name} before {other.name} is ready there")
 
 
 @dataclass

@@ -40,10 +40,16 @@ def _member_row(job: Job) -> tuple[str, ...]:
 
 
 def _dependency_row(job: Job, dependency: Dependency) -> tuple[str, ...]:
-    if job.status.dependencies_met and not awaits_dependencies(job):
+    is_awaited_again = dependency.goal == "ready" and _awaits_replica(job)
+    if job.status.dependencies_met and not awaits_dependencies(job) and not is_awaited_again:
         return dependency.name, dependency.goal, "met"
     name = dependency.name if dependency.state == "missing" else Link(dependency.subject, dependency.name)
     return name, dependency.goal, dependency.obstacle or dependency.state
+
+
+def _awaits_replica(job: Job) -> bool:
+    """Return True if the job is held back while the replica that it shares a node with is starting."""
+    return job.spec.shares_replica and job.is_held_back
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
@@ -59,7 +65,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         others = [other for other in _gang_members(tx, job) if other.uid != job.uid]
         culprit = min(others, key=_is_follower, default=None)
         return () if culprit is None else (f"rmctl why {display_ref('job', culprit.name)}",)
-    if reason != "DependencyFailed" and not (job.spec.active and awaits_dependencies(job)):
+    if reason != "DependencyFailed" and not (job.spec.active and (awaits_dependencies(job) or _awaits_replica(job))):
         return ()
     blocking = find_blocking(read_dependencies(job, Reader(tx, 0.0)))
     if blocking is None:

@@ -16,6 +16,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
 from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.records.messages import NOT_READY
 
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
@@ -78,7 +79,11 @@ def departed_job(observed: ObservedJob, node: str, previous: DrainedJob | None) 
         return previous
     last = observed.migrations[-1] if observed.migrations else None
     if last is not None and last.status.outcome in (None, "done") and last.status.source_node == node:
-        return entry(observed, "migrated", f"is running on {last.status.target_node}", last.name)
+        to = last.status.target_node
+        outcome = f"moved to {to}, but {NOT_READY}" if last.status.reason == NOT_READY else f"is running on {to}"
+        return entry(observed, "migrated", outcome, last.name)
+    if last is not None and last.status.outcome == "lost" and observed.job is not None and observed.job.status.node:
+        return entry(observed, "moved", f"is restarting on {observed.job.status.node}: {last.status.reason}")
     return entry(observed, "moved", _describe_departure(observed.job))
 
 

@@ -71,6 +71,13 @@ def enter(builder: DecisionBuilder, phase: MovePhase, *, extra_seconds: float = 
     return _enqueue_migration(with_fields(builder, steps=steps))
 
 
+def restart_timeout(builder: DecisionBuilder) -> DecisionBuilder:
+    """Give the current phase its whole timeout again, starting now."""
+    *earlier, step = current_move(builder).steps
+    renewed = step.model_copy(update={"deadline": step_now(builder, step.name).deadline})
+    return _enqueue_migration(with_fields(builder, steps=(*earlier, renewed)))
+
+
 def start_over(builder: DecisionBuilder) -> DecisionBuilder:
     """Abandon a target that has not been started, and return to the first phase."""
     steps = (step_now(builder, "pending"),)

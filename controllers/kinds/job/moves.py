@@ -21,6 +21,7 @@ from rmctl.controllers.kinds.job import (
     move_steps,
     permits,
     replica,
+    start_order,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
@@ -74,7 +75,7 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
         builder = move_start.find_target(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
         return builder
-    return _advance_phases(builder)
+    return _advance_phases(start_order.pace_move(builder))
 
 
 def is_past_point_of_no_return(builder: DecisionBuilder) -> bool:
@@ -104,6 +105,8 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
             )
             ready = condition("Ready", None, "NodeSilent", message)
         return builder.with_status(phase="stopping").report(ready, placed_on=move.target_node)
+    if awaited := start_order.find_awaited(builder, move.target_node or ""):
+        return start_order.wait(builder.with_status(phase="starting"), move.target_node or "", awaited)
     ready = condition(
         "Ready", False, "Starting", f"is starting on {move.target_node} after moving from {move.source_node}"
     )
@@ -193,14 +196,23 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         return builder
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
-    if move.phase == "startingTarget" and (straggler := replica.find_straggler(builder, move.target_node or "")):
+    if move.phase == "startingTarget" and (reason := _describe_replica_wait(builder, move)):
         waiting = builder.requeue_at(builder.now + replica.RECHECK_SECONDS)
-        return move_steps.with_fields(waiting, reason=straggler.describe())
+        return move_steps.with_fields(waiting, reason=reason)
     machine = builder.view.node(move.target_node or "").machine
     if machine:
         return move_steps.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
     error = state.record.error if isinstance(state, StartSent) and delayed else None
     return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
+
+
+def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
+    """Return which job of the replica must stop or become ready before the target may start, or an empty string."""
+    node = move.target_node or ""
+    if straggler := replica.find_straggler(builder, node):
+        return straggler.describe()
+    awaited = start_order.find_awaited(builder, node) if move.strategy == "stopThenStart" else None
+    return "" if awaited is None else start_order.describe(awaited)
 
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:
@@ -337,7 +349,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     commands = move_rules.commands_for(
         move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
     )
-    if "begin" in commands and replica.find_straggler(builder, move.target_node or ""):
+    if "begin" in commands and _describe_replica_wait(builder, move):
         commands -= {"begin"}
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):

@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, after, colocation, cron, effects, gang, instances, launches, replica
+from rmctl.controllers.kinds.job import (
+    addresses,
+    after,
+    colocation,
+    cron,
+    effects,
+    gang,
+    instances,
+    launches,
+    replica,
+    start_order,
+)
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
@@ -110,6 +121,8 @@ def issue_start(
         return replica.wait_for_straggler(builder, node, straggler, cite=cite)
     if after.is_waiting(builder):
         return after.wait(builder, node, cite=cite)
+    if (awaited := start_order.find_awaited(builder, node)) is not None:
+        return start_order.wait(builder, node, awaited, cite=cite)
     if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
     if gang.is_member(builder) and (missing := gang.describe_missing_addresses(builder)):

@@ -5,8 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers.dependencies import Dependency, is_address_used_elsewhere, read_dependencies
-from rmctl.controllers.disruption import Budget
+from rmctl.controllers.dependencies import (
+    Dependency,
+    is_address_used_elsewhere,
+    read_dependencies,
+    replica_dependencies,
+)
+from rmctl.controllers.disruption import Budget, is_serving
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
 from rmctl.controllers.launch_limits import machine_image
@@ -149,6 +154,8 @@ class JobView:
     """The reservations in the job's pool and project that are waiting for their first booking."""
     dependencies: Sequence[Dependency] = ()
     """The state of each entry in the job's `after`."""
+    replica_dependencies: Sequence[tuple[Job, str | None]] = ()
+    """The `ready` dependencies that share the replica's node, each paired with the node on which it is ready now."""
     is_placed_early: bool = False
     """The job is placed before its `after` is met, because other jobs cannot start until it has an address."""
     failed_essential: Job | None = None
@@ -208,12 +215,19 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
         unbooked=reader.unbooked_reservations(job.spec.pool, job.project),
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
+        replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],
         is_placed_early=bool(job.spec.after) and _is_placed_early(job, siblings, reader),
         failed_essential=next((other for other in essentials if other.status.verdict), None),
         essential_peers=tuple(
             (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
         ),
     )
+
+
+def _ready_on(job: Job, reader: FleetReader) -> str | None:
+    """Return the node on which the job is ready. Its status alone may predate a reboot that the agent has reported."""
+    rows = reader.instances(uid=job.uid) if is_serving(job) else ()
+    return next((row.node for row in rows if row.id == job.status.instance_id and row.state == "ready"), None)
 
 
 def _is_placed_early(job: Job, siblings: Sequence[Job], reader: FleetReader) -> bool:
