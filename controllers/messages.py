@@ -30,6 +30,14 @@ def node_lost_command(node: str) -> str:
     return f"`rmctl node lost {node}`"
 
 
+def starting_over(node: str) -> str:
+    """Describe a start without the data on `node`. A node that was abandoned earlier, and returned, has older data."""
+    return (
+        f"is starting over: its data was on {node}, which was abandoned. "
+        "Its volumes will be empty, unless it returns to a node that still has an old copy"
+    )
+
+
 def missing_secret(field: str, secret: str, key: str) -> str:
     return f"{field}: secret {secret} has no key {key}; set it with `rmctl secret set {secret} {key}`"
 

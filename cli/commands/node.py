@@ -98,7 +98,10 @@ def lost(
     name: Name,
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason to record on the node")] = "",
 ) -> int:
-    """Declare an unresponsive node permanently lost, so that its jobs are rescheduled on other nodes."""
+    """Declare an unresponsive node permanently lost, so that its jobs are rescheduled on other nodes.
+
+    This abandons the data on the node: jobs with volumes there start elsewhere without it. A warning lists the volumes.
+    """
     session: Session = context.obj
     target = Target(NODE, wire_name(NODE, name))
     node = fetch(session, target)

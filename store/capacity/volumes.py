@@ -34,6 +34,10 @@ class VolumeOwner(NamedTuple):
     def display_name(self) -> str:
         return job_display_name(self.ref.name) if self.ref.kind == "job" else self.ref.name
 
+    def describe(self) -> str:
+        project = "" if self.ref.project == "default" else f" in project {self.ref.project}"
+        return f"{self.ref.kind}/{self.display_name}{project}"
+
 
 def list_owners_on(tx: Tx, node: str) -> tuple[VolumeOwner, ...]:
     """Return the jobs that have data on the node, and the bundles that have other volumes there.

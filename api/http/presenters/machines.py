@@ -24,10 +24,6 @@ MAX_BACKOFF_ROWS = 12
 UNREACHABLE_PHASES = ("silent", "lost")
 
 
-def mark_lost_command(node: str) -> str:
-    return f"rmctl node lost {node}   # if it will not come back"
-
-
 def awaited_node(tx: Tx, job: Job) -> Node | None:
     """Return the node that the job is assigned to or is moving to, if that node is still launching."""
     move = job.status.move

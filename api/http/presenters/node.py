@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import machines, moves
+from rmctl.api.http.presenters import machines, moves, node_data
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.interruption import cause_row
 from rmctl.api.http.presenters.report import Fact, Link, Section
@@ -17,7 +17,6 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_number
-from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.messages import on_one_line
 from rmctl.store import effects, nodes, resources
@@ -98,7 +97,7 @@ class NodePresenter(Presenter[Node]):
             *_evidence(tx, node),
             Section("drain-advice", "To stop paying for the instance", drain_advice),
         ]
-        steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(node)
+        steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(tx, node)
         return Findings(sections, steps, _termination_failure(node, termination) if termination else "")
 
     def _usage(self) -> str:
@@ -139,15 +138,14 @@ def _amount(name: str, value: int) -> str:
     return f"{value / 1000:g}" if name == "vcpu" else str(value)
 
 
-def _next_steps(node: Node) -> tuple[str, ...]:
+def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
     if node.status.phase in machines.UNREACHABLE_PHASES and not node.status.given_up:
-        return (machines.mark_lost_command(node.name),)
+        return (node_data.mark_lost_command(tx, node.name),)
     if node.status.terminate is not None:
         return (f"rmctl get {node.ref} -w",)
-    draining = any(block.reason == DRAINING for block in node.status.no_schedule)
-    if draining and node.status.jobs:
+    if node_data.is_draining(node) and node.status.jobs:
         return (f"rmctl get drain/{node.name} -w",)
-    return (f"rmctl uncordon {node.name}",) if draining or node.spec.cordoned else ()
+    return node_data.uncordon_steps(node)
 
 
 def _failing_termination(tx: Tx, node: Node) -> EffectRecord | None:
@@ -184,11 +182,7 @@ def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     kinds = " and ".join(dict.fromkeys(f"{owner.ref.kind}s" for owner in owners))
     return (
         "it will be kept, because it may hold the only copy of these volumes:",
-        *(
-            f"  {', '.join(owner.volumes)} of {owner.ref.kind}/{owner.display_name}"
-            + ("" if owner.ref.project == "default" else f" in project {owner.ref.project}")
-            for owner in owners
-        ),
+        *(f"  {', '.join(owner.volumes)} of {owner.describe()}" for owner in owners),
         f"to release it and lose the data, delete these {kinds} or run `rmctl delete node/{node.name}`",
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.api.http.presenters.node_data import mark_lost_command
 from rmctl.api.http.problems import Problem, being_deleted
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.job import Job
@@ -23,7 +24,7 @@ def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Prob
         if node is not None:
             state = "lost" if node.status.phase == "lost" else "not responding"
             cause = f"{job.ref} cannot be stopped while node {node.name} is {state}"
-            command = f"rmctl node lost {node.name}   # if it will not come back"
+            command = mark_lost_command(tx, node.name)
             is_limited = caller is not None and caller.is_limited
             return being_deleted(ref, since, cause, hint=ask_administrator(command) if is_limited else command)
     return being_deleted(ref, since, hint=f"rmctl wait {display_ref(ref.kind, resource.key)} --for=delete")

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from rmctl.api.http import audit, projects
 from rmctl.api.http.envelope import Submission
+from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.problems import (
     Cause,
     Problem,
@@ -408,6 +409,7 @@ def _result(
     stopped, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
     if written is live:
         return WriteResult(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
+    warnings = [*warnings, *warn_of_abandoned_data(tx, live, written)]
     spec_changed = written.generation != live.generation
     changes = _spare_changes(live, written) if live.ref.kind == "spare-pool" else ()
     return WriteResult(

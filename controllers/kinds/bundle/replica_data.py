@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.expansion import ExpectedJob, run_fingerprint
 from rmctl.controllers.kinds.bundle.view import BundleView
+from rmctl.controllers.messages import starting_over
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
@@ -102,7 +103,8 @@ def _start_over(
         for job in sharing
         if job.spec.schedule is None and job.status.verdict is None
     }
-    message = f"the {role} replica is starting with empty volumes: its data was on {data.node}, which was abandoned"
+    assert data.node is not None
+    message = f"the {role} replica {starting_over(data.node)}"
     events = (*plan.events, Event("BundleUpdated", message, "Warning"))
     return changed(plan, restarts={**plan.restarts, **restarts}, events=events), ReplicaData(volumes=data.volumes)
 

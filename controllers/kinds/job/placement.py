@@ -25,7 +25,7 @@ from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, RESTART_BACKOFF_S
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.launch_limits import hourly_limit
-from rmctl.controllers.messages import counted, missing_pool
+from rmctl.controllers.messages import counted, missing_pool, starting_over
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.placement import (
     CONTAINER,
@@ -272,7 +272,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         else:
             notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
             rejection = _pin_rejection(request, fleet, policy)
-            problem = _describe_pin(request, rejection) or _lacks_engines(builder, fleet, policy)
+            problem = _describe_pin(builder, request, rejection) or _lacks_engines(builder, fleet, policy)
             failure = _Failure(
                 result.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
@@ -352,27 +352,22 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
     node, retry_at = spec.data_node or builder.status.data_node, builder.now + RETRY_SECONDS
     if node is not None and node not in builder.view.nodes:
         target = spec.bundle if spec.data_node else messages.display_name(builder.job)
-        remedy = f"run `rmctl restart {target}` to start it with empty volumes"
+        remedy = f"run `rmctl restart {target}` to start it without that data"
         message = f"its data was on {node}, which no longer exists; {remedy}"
         ready = condition("Ready", False, "DataLost", message)
         return _pending(builder).report(ready, stalled=("DataLost", message), next_reconcile=retry_at)
     if spec.data_node is None or not builder.view.node(spec.data_node).given_up:
         return None
-    message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start with empty volumes"
+    message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start without that data"
     return _pending(builder).report(condition("Ready", False, "DataLost", message), next_reconcile=retry_at)
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
-    """Unpin the job from the node that holds its volumes if an operator has abandoned that node.
-
-    The job then starts elsewhere with empty volumes.
-    """
+    """Unpin the job from the node that holds its volumes if an operator has abandoned that node."""
     node = builder.status.data_node
     if node is None or not builder.view.node(node).given_up:
         return builder
-    event = Event(
-        "JobUpdated", f"is starting with empty volumes: its data was on {node}, which was abandoned", "Warning"
-    )
+    event = Event("JobUpdated", starting_over(node), "Warning")
     return builder.with_status(data_node=None).adding(events=(event,))
 
 
@@ -384,10 +379,20 @@ def _pin_rejection(request: Request, fleet: FleetView, policy: PoolPolicy) -> st
     return next((rejection.text for rejection in rejections if rejection.node == request.pin), "cannot fit it")
 
 
-def _describe_pin(request: Request, rejection: str) -> str:
+def _describe_pin(builder: DecisionBuilder, request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
-    return f"it is pinned to {request.pin}, which {rejection or 'does not exist'}"
+    holds_data = rejection and request.pin in (builder.status.data_node, builder.job.spec.data_node)
+    holds = f"holds {_describe_data(builder.job)} but " if holds_data else ""
+    return f"it is pinned to {request.pin}, which {holds}{rejection or 'does not exist'}"
+
+
+def _describe_data(job: Job) -> str:
+    container = job.spec.container
+    if container is None or not job.spec.keeps_data:
+        return "its replica's data"
+    names = [f'"{name}"' for name in container.data_sources]
+    return f"its {'volume' if len(names) == 1 else 'volumes'} {', '.join(names)}"
 
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:

@@ -15,7 +15,7 @@ from rmctl.controllers.providers.agent_commands import Command, StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Rejected
-from rmctl.store import resources
+from rmctl.store import events, resources
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import ElasticFleet, a_tier, elastic_fleet, ref_of
@@ -206,6 +206,55 @@ def test_a_replica_with_data_starts_over_only_when_its_node_is_declared_lost(fle
     assert running(fleet) == {"b": ["web"]}
 
 
+def test_a_replica_that_returns_to_an_abandoned_node_is_not_promised_empty_volumes(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    data, agent = volume(fleet), fleet.agents["a"]
+    fleet.join("b")
+    declare_lost(fleet, "a")
+    agent.instances.clear()
+    fleet._connect(agent)
+    fleet.advance(5)
+    assert (running(fleet), is_deleted(fleet, data)) == ({"b": ["db"]}, False)
+    declare_lost(fleet, "b")
+    assert (running(fleet), agent.starts[-1].spec.volume_ids) == ({"a": ["db"]}, {"data": data.uid})
+    with fleet.store.read() as tx:
+        messages = [event.message for event in events.list_for(tx, ref_of(SHOP))]
+    assert (
+        "the primary replica is starting over: its data was on b, which was abandoned. "
+        "Its volumes will be empty, unless it returns to a node that still has an old copy"
+    ) in messages
+
+
+@pytest.mark.parametrize("volumes", [["data"], []])
+def test_why_names_the_data_on_an_unresponsive_node_and_the_cost_of_losing_it(
+    fleet: ElasticFleet, volumes: list[str]
+) -> None:
+    deploy(fleet, service("db", "data"), service("web"), volumes=volumes)
+    fleet.join("b")
+    fleet.disconnect("a")
+    fleet.advance(120, step=5)
+    lost = "rmctl node lost a   # if it will not come back; this abandons the data on it"
+    for job, data in ((DB, 'its volume "data"'), (WEB, "its replica's data")):
+        assert fleet.condition(job)[1].endswith(f"it is pinned to a, which holds {data} but is unreachable")
+        assert fleet.why(job).steps == ("rmctl describe node/a", lost)
+    assert fleet.why("node/a").steps == (lost,)
+
+
+@pytest.mark.parametrize(("name", "spec"), [("node/a", {"cordoned": True}), ("drain/a", {"node": "a"})])
+def test_why_suggests_uncordoning_the_node_with_the_data(fleet: ElasticFleet, name: str, spec: Document) -> None:
+    deploy(fleet, service("db", "data"), volumes=["data"])
+    set_active(fleet, active=False)
+    fleet.join("b")
+    fleet.apply(name, spec)
+    set_active(fleet, active=True)
+    assert fleet.why(DB).steps == ("rmctl uncordon a",)
+
+
+def test_a_server_with_an_empty_database_has_agents_delete_their_volumes(fleet: ElasticFleet) -> None:
+    assert is_deleted(fleet, JobDirectory("default", "shop.primary", "an-id", "data"))
+    assert is_deleted(fleet, JobDirectory("default", "shop.primary.db", "a-uid"))
+
+
 def test_a_stopped_replica_stays_bound_to_a_lost_node_until_it_is_started(fleet: ElasticFleet) -> None:
     deploy(fleet, service("db", "data"), service("web"), volumes=["data"])
     set_active(fleet, active=False)
@@ -223,7 +272,7 @@ def test_a_replica_whose_node_was_deleted_waits_for_a_restart(fleet: ElasticFlee
     fleet.delete("node/a")
     fleet.advance(5)
     set_active(fleet, active=True)
-    remedy = "run `rmctl restart shop` to start it with empty volumes"
+    remedy = "run `rmctl restart shop` to start it without that data"
     assert fleet.condition(DB, "Stalled") == ("DataLost", f"its data was on a, which no longer exists; {remedy}")
     fleet.clock.time += 1
     fleet.apply(SHOP, {"restartedAt": rfc3339(fleet.clock.time)})

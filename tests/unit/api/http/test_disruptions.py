@@ -15,8 +15,10 @@ from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import preview
 from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.kinds.job import Clock, Deferral, JobStatus, Permit
 from rmctl.resources.kinds.node import NodeStatus
+from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
@@ -121,6 +123,23 @@ def test_a_dry_run_reports_that_a_job_with_a_volume_cannot_move(site: Site) -> N
     reason = "is pinned to a by its volume data; run `rmctl stop w/primary/db --now` to stop it and keep the data"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     assert site.drain("a", **FORCE)["warnings"] == ["no job in w/db will be running: pinned to a drained node"]
+
+
+def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) -> None:
+    def annotate(node: str, key: str = "rmctl/lost") -> list[str]:
+        body = {"metadata": {"annotations": {key: "2026-01-01T00:00:00Z"}}}
+        headers = {"Content-Type": "application/merge-patch+json"}
+        return warnings(site.client.patch(f"{API}/nodes/{node}", json=body, headers=headers))
+
+    site.run(a_job_entry("db", image="db:1", container={"volumes": {"/var/db": "own"}}), "a", free="b")
+    status = BundleStatus(data={"primary": ReplicaData(node="a", volumes={"shared": "an-id"})})
+    bundle = Ref("bundle", "w", "default")
+    site.served.store.write(lambda tx: resources.replace_status(tx, resources.get(tx, bundle), status))
+    assert annotate("a") == [
+        "abandoning the volumes on node/a: own of job/w/primary/db, shared of bundle/w; "
+        "their jobs will start without that data"
+    ]
+    assert (annotate("a", "note"), annotate("b")) == ([], [])
 
 
 def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(site: Site) -> None:

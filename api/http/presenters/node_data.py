@@ -1,0 +1,61 @@
+"""Warnings and suggested commands for a node that is unavailable and may hold data."""
+
+from __future__ import annotations
+
+from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
+from rmctl.controllers.kinds.node.lifecycle import LOST_ANNOTATION
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.messages import abridged
+from rmctl.store import resources
+from rmctl.store.capacity import volumes
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
+from rmctl.store.resource_rows import AnyResource
+
+MAX_NAMED_VOLUMES = 20
+
+
+def warn_of_abandoned_data(tx: Tx, before: AnyResource, after: AnyResource) -> list[str]:
+    """Return a warning if the write declares a node lost while it holds data."""
+    declared = after.annotations.get(LOST_ANNOTATION)
+    if after.ref.kind != "node" or declared in (None, before.annotations.get(LOST_ANNOTATION)):
+        return []
+    data = _describe_data(tx, after.name)
+    return [f"abandoning the volumes on {after.ref}: {data}; their jobs will start without that data"] if data else []
+
+
+def mark_lost_command(tx: Tx, node: str) -> str:
+    """Suggest declaring the node lost. The data is not named, because it may belong to other projects."""
+    cost = "; this abandons the data on it" if _describe_data(tx, node) else ""
+    return f"rmctl node lost {node}   # if it will not come back{cost}"
+
+
+def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
+    """Suggest commands for an unschedulable job whose data is on an unresponsive, draining or cordoned node."""
+    node = resources.by_name(tx, Node, job.data_node) if job.data_node else None
+    if node is None or node.status.given_up:
+        return ()
+    if node.status.phase in UNREACHABLE_PHASES:
+        return (f"rmctl describe {node.ref}", mark_lost_command(tx, node.name))
+    if node.deleting or node.status.terminate is not None:  # it cannot be uncordoned
+        return (f"rmctl why {node.ref}",)
+    return uncordon_steps(node)
+
+
+def uncordon_steps(node: Node) -> tuple[str, ...]:
+    return (f"rmctl uncordon {node.name}",) if is_draining(node) or node.spec.cordoned else ()
+
+
+def is_draining(node: Node) -> bool:
+    return any(block.reason == DRAINING for block in node.status.no_schedule)
+
+
+def _describe_data(tx: Tx, node: str) -> str:
+    """List the volumes on the node, or return an empty string if there are none."""
+    try:
+        owners = volumes.list_owners_on(tx, node)
+    except Corrupt:  # a damaged row must not prevent recovery from a lost node
+        return "they cannot be listed, because a job or bundle is unreadable"
+    return abridged([f"{name} of {owner.describe()}" for owner in owners for name in owner.volumes], MAX_NAMED_VOLUMES)
