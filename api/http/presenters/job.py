@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import batch, history, machines, moves, permits
+from rmctl.api.http.presenters import batch, history, machines, moves, node_data, permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
@@ -122,6 +122,8 @@ class JobPresenter(Presenter[Job]):
         sections = [*(self._plan_sections(plan) if plan else ()), *_evidence(tx, job, migration)]
         if plan is not None and plan.position and self.ready.reason == QUEUED:
             return Findings(sections, ("rmctl top projects",), f"{self.title} is queued: {plan.position}.")
+        if _is_unschedulable(job) and (steps := node_data.next_steps(tx, job)):
+            return Findings(sections, steps)
         if plan is not None and plan.command and _is_unschedulable(job) and not machines.backoffs_for(tx, job).rows:
             return Findings(sections, (plan.command,))
         default_steps = next_steps(tx, job) if migration is None else moves.next_steps(migration)
@@ -388,7 +390,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         and node.status.phase in machines.UNREACHABLE_PHASES
         and (ready is None or ready.status != "True")
     ):
-        return (f"rmctl describe {node.ref}", machines.mark_lost_command(node.name))
+        return (f"rmctl describe {node.ref}", node_data.mark_lost_command(tx, node.name))
     stalled = conditions.find(job.status.conditions, "Stalled")
     if stalled is not None and stalled.status == "True" and stalled.reason == "InvalidSpec":
         return (f"rmctl edit {job.belongs_to}", f"rmctl restart {job.belongs_to}")

@@ -491,3 +491,8 @@ def test_a_context_token_is_not_sent_to_another_server_implicitly(
     path.chmod(0o600)
     monkeypatch.setenv("RMCTL_CONFIG", str(path))
     assert Session(split(args.split())[0]).client.credentials.token == token
+
+
+def test_the_help_of_node_lost_warns_that_it_abandons_data(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["node", "lost", "--help"]) == 0
+    assert "This abandons the data on the node" in capsys.readouterr().out

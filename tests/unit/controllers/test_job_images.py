@@ -258,19 +258,20 @@ def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
     assert env.condition_tuple() == (
         "False",
         "NoFit",
-        f"is waiting for a node: it is pinned to {home}, which is unreachable",
+        f'is waiting for a node: it is pinned to {home}, which holds its volume "data" but is unreachable',
     )
 
 
-def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None:
+def test_job_starts_over_after_its_node_is_declared_lost() -> None:
     env = container_job(**DATA).up()
     home = env.job.status.node or ""
     env.ended().state(home, silent=True, lost=True, given_up=True).after(5)
     decision = env.run()
     assert env.job.status.node not in (home, None)
-    assert f"is starting with empty volumes: its data was on {home}, which was abandoned" in [
-        e.message for e in decision.events
-    ]
+    assert (
+        f"is starting over: its data was on {home}, which was abandoned. "
+        "Its volumes will be empty, unless it returns to a node that still has an old copy"
+    ) in [e.message for e in decision.events]
 
 
 def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
@@ -281,7 +282,7 @@ def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
     del env.nodes[home]
     env.after(5).run()
     lost = f"its data was on {home}, which no longer exists; "
-    lost += "run `rmctl restart ch/primary/web` to start it with empty volumes"
+    lost += "run `rmctl restart ch/primary/web` to start it without that data"
     assert env.condition_tuple("Stalled") == ("True", "DataLost", lost)
     env.spec(restartedAt="2026-01-01T00:00:00Z").run()
     assert (env.job.status.node in (home, None), env.job.status.data_node) == (False, None)

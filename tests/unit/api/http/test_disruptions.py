@@ -135,10 +135,8 @@ def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) ->
     status = BundleStatus(data={"primary": ReplicaData(node="a", volumes={"shared": "an-id"})})
     bundle = Ref("bundle", "w", "default")
     site.served.store.write(lambda tx: resources.replace_status(tx, resources.get(tx, bundle), status))
-    assert annotate("a") == [
-        "abandoning the volumes on node/a: own of job/w/primary/db, shared of bundle/w; "
-        "their jobs will start without that data"
-    ]
+    data = "own of job/w/primary/db, shared of bundle/w"
+    assert annotate("a") == [f"abandoning the volumes on node/a: {data}; their jobs will start without that data"]
     assert (annotate("a", "note"), annotate("b")) == ([], [])
 
 
