@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from io import BytesIO
 
-from rmctl.agent.containers.engine import Engine, EngineError
+from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable
 
 MAX_LISTING_BYTES = 64 * 1024
 """Far larger than the archive of an empty directory."""
@@ -32,7 +32,13 @@ def chown_empty_volumes(engine: Engine, container: str, paths: Iterable[str]) ->
         entry = tarfile.TarInfo(name)
         entry.type, entry.mode, entry.mtime = tarfile.DIRTYPE, directory.mode, directory.mtime
         entry.uid, entry.gid = _resolve_uid(engine, container, user), directory.gid
-        engine.extract_archive(container, parent, archive_of(entry))
+        try:
+            engine.extract_archive(container, parent, archive_of(entry))
+        except EngineUnreachable:
+            raise
+        except EngineError:  # the parent may be read-only, as it is with `readOnly`
+            entry.name = "/"  # the volume itself; Docker skips an entry named "."
+            engine.extract_archive(container, path, archive_of(entry))
 
 
 def archive_of(*entries: tarfile.TarInfo) -> bytes:

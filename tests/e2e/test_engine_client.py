@@ -201,3 +201,13 @@ def test_an_empty_root_owned_volume_is_chowned_to_the_container_user(
             written += [(request.line, entry.name, entry.isdir(), entry.uid, entry.gid, entry.mode) for entry in tar]
     expected = ("PUT /v1.45/containers/c/archive?path=%2Fvar", "db", True, owner, 7, 0o775)
     assert written == ([] if owner is None else [expected])
+
+
+def test_a_volume_in_a_read_only_container_is_chowned_from_inside(tmp_path: Path):
+    denied = response({"message": "container rootfs is marked read-only"}).replace(b"200 OK", b"400 Bad Request")
+    responses = [ping(), response({"Config": {"User": "1000"}}), archive("db"), denied, response(b"")]
+    with scripted(tmp_path / "s", *responses) as requests, Engine(tmp_path / "s") as engine:
+        chown_empty_volumes(engine, "c", ["/var/db"])
+    assert requests[-1].line == "PUT /v1.45/containers/c/archive?path=%2Fvar%2Fdb"
+    entry = tarfile.TarInfo.frombuf(requests[-1].body[: tarfile.BLOCKSIZE], "utf-8", "strict")
+    assert (requests[-1].body[:2], entry.isdir(), entry.uid) == (b"/\0", True, 1000)
