@@ -200,7 +200,7 @@ def _write_secret(file: JobFile, memory: Path, user: str | None) -> Path:
     path, content = memory / mount_name(file), [file.text.encode()]
     path.unlink(missing_ok=True)
     uid = (user or "0").partition(":")[0]
-    if user == "" and file.read_only:  # the image chooses the user
+    if user is not None and file.read_only:  # the image may switch to another user
         _create(path, content, MOUNTED_SECRET_MODE)
     elif uid == "0":
         _create(path, content, SECRET_MODE)

@@ -130,13 +130,13 @@ def test_a_container_can_read_its_secrets(directories: FileLocations, memory: Se
     assert Path(mounts["/key"]).stat().st_mode & 0o777 == mode
 
 
-@pytest.mark.parametrize(("user", "mode"), [("", 0o444), ("0", 0o400)])
-def test_the_images_own_user_can_read_a_read_only_secret(
-    directories: FileLocations, memory: SecretMemory, user: str, mode: int
+@pytest.mark.parametrize("user", ["", "0", "999:999"])
+def test_every_user_in_a_container_can_read_a_read_only_secret(
+    directories: FileLocations, memory: SecretMemory, user: str
 ):
     file = JobFile("/key", "private", secret=True, read_only=True)
     mounts = write([file], directories, lambda: memory.open("i"), user=user)
-    assert Path(mounts["/key:ro"]).stat().st_mode & 0o777 == mode
+    assert Path(mounts["/key:ro"]).stat().st_mode & 0o777 == 0o444
 
 
 def test_a_secret_is_owned_by_the_container_user(directories: FileLocations, memory: SecretMemory):
