@@ -174,7 +174,7 @@ def _field_to_document(value: object) -> object:
 
 def _without_unused(value: Probe | Container) -> Document:
     """Return the fields, except for unused ones that version 0.1 agents do not recognize."""
-    defaults, newer = asdict(type(value)()), ("options", "loopback_ports", "timeout_seconds")
+    defaults, newer = asdict(type(value)()), ("options", "loopback_ports", "bundle_volumes", "timeout_seconds")
     return {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
 
 
