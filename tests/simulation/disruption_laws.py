@@ -246,11 +246,15 @@ class DisruptionLaws:
             self._world.fail(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}")
 
     def leftovers(self) -> Iterator[str]:
-        """Every permit is released, and a change stays deferred only for a reason that still applies."""
+        """Every permit is released, and a change stays deferred only for a reason that still applies.
+
+        An unschedulable job keeps its permit until the deadline, which may be later than the end of the run.
+        """
         jobs = self._world.watcher.jobs.values()
+        now = self._world.scheduler.now
         for job in jobs:
             permit, deferred = job.status.disruption, job.status.deferred
-            if permit is not None:
+            if permit is not None and not (job.status.phase == "pending" and permit.deadline > now):
                 yield f"{job.ref} still holds a permit for {permit.cause}"
             if deferred is None:
                 yield from self._old_files(job)
