@@ -109,7 +109,8 @@ def test_an_invalid_schedule_is_rejected_with_the_allowed_values(schedule: objec
     [
         ("8180:80", "; use 8180:80/tcp"),
         ("8180", "; use 8180/tcp"),
-        ("127.0.0.1:8180:80", "; for example, 8180:80/tcp forwards node port 8180 to container port 80"),
+        ("127.0.0.1:8180:80", "; use 127.0.0.1:8180:80/tcp"),
+        ("10.0.0.1:8180:80", "; the only address allowed is 127.0.0.1, as in 127.0.0.1:8180:80/tcp"),
         ("8180:80/http", "; for example, 8180:80/tcp forwards node port 8180 to container port 80"),
         ("8180:80 tcp", "; for example, 8180:80/tcp forwards node port 8180 to container port 80"),
         ("0/tcp", ""),

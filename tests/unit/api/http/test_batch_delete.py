@@ -55,9 +55,10 @@ def test_a_batch_is_deleted_and_audited_in_one_commit(served: ApiServer) -> None
     uids = {item["metadata"]["name"]: item["metadata"]["uid"] for item in served.get("bundles")["items"]}
     commits = served.store.writer.commits
     response = served.client.post(ROUTE, json={"resources": [bundle("b", uid=uids["b"]), bundle("db")]})
+    volumes = [{"name": "data", "job": "db/primary/web", "node": "n"}]
     assert response.json()["items"] == [
         bundle("b", project="default", uid=uids["b"], outcome="deleted"),
-        bundle("db", project="default", uid=uids["db"], outcome="deleting", warnings=[LOST]),
+        bundle("db", project="default", uid=uids["db"], outcome="deleting", warnings=[LOST], deletesVolumes=volumes),
     ]
     assert (served.store.writer.commits - commits, live_bundles(served)) == (1, ["a", "c"])
     messages = [event["message"] for event in served.get("events")["items"]]
