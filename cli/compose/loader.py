@@ -6,8 +6,6 @@ by profile, completed with defaults and checked.
 
 from __future__ import annotations
 
-import errno
-import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Mapping as MappingOf
@@ -28,8 +26,6 @@ from rmctl.cli.compose.report import Report
 from rmctl.cli.compose.scalars import BOOLEANS, Scope
 from rmctl.cli.compose.sources import Sources
 from rmctl.cli.compose.strings import literal, rewritten
-from rmctl.cli.errors import BadManifest
-from rmctl.cli.manifests import files as manifest_files
 
 PROJECT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -88,17 +84,6 @@ def load_name(
     with report.limits():
         chosen = _read_inputs(files, sources, environment, name, env_files).name
     return None if report.has_errors or chosen is None else str(chosen.value), report.findings
-
-
-def read_file(path: Path) -> bytes:
-    """Read a file without blocking on a FIFO, and with a size limit. Raises OSError."""
-    path.stat()
-    if path.is_dir():
-        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
-    try:
-        return manifest_files.read_file(str(path))
-    except BadManifest as refusal:
-        raise OSError(refusal.problems[0].message) from None
 
 
 def _read_inputs(

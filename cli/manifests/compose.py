@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from rmctl.cli.errors import BadManifest, Cause, Problem
 from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, is_compose, read_project
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
-from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, Source, sources
+from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, Source, read_file, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest, Secret
 from rmctl.cli.output.terminal import safe, warn
 
@@ -104,7 +105,18 @@ def _loader_arguments(files: Sequence[Source], options: ComposeOptions) -> dict[
 
 def _read(contents: dict[str, bytes], path: Path) -> bytes:
     data = contents.get(os.path.abspath(path))  # noqa: PTH100 - unlike `absolute`, it collapses ".."
-    return loader.read_file(path) if data is None else data
+    return read_project_file(path) if data is None else data
+
+
+def read_project_file(path: Path) -> bytes:
+    """Read a file without blocking on a FIFO, and with a size limit. Raises OSError."""
+    path.stat()
+    if path.is_dir():
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
+    try:
+        return read_file(str(path))
+    except BadManifest as refusal:
+        raise OSError(refusal.problems[0].message) from None
 
 
 def _report(findings: Sequence[Finding]) -> None:

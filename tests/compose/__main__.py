@@ -19,7 +19,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rmctl.cli.compose.conversion import convert
-from rmctl.cli.compose.loader import load, read_file
+from rmctl.cli.compose.loader import load
+from rmctl.cli.manifests.compose import read_project_file
 from tests.compose.cases import record_answers
 from tests.compose.oracle import Rejected, differences, from_compose, from_loader, run_config
 
@@ -71,7 +72,7 @@ def check(program: str, files: list[Path]) -> tuple[str, list[str]]:
     """Return the outcome, and its causes."""
     directory, home = files[0].parent, str(Path.home())
     environment = {"HOME": home, "PWD": str(directory)}
-    loaded = load(files, environment=environment, read=read_file, cwd=directory)
+    loaded = load(files, environment=environment, read=read_project_file, cwd=directory)
     errors = [str(finding) for finding in loaded.findings if finding.is_error]
     try:
         expected = run_config(program, directory, [f"--file={file}" for file in files], environment)

@@ -7,8 +7,9 @@ from pathlib import Path
 from textwrap import dedent, indent
 
 from rmctl.cli.compose.conversion import convert
-from rmctl.cli.compose.loader import load, read_file
+from rmctl.cli.compose.loader import load
 from rmctl.cli.compose.result import Conversion
+from rmctl.cli.manifests.compose import read_project_file
 from rmctl.resources.canonical_json import Document
 
 PLAIN_JOB: Document = {
@@ -34,7 +35,9 @@ class Shop:
 
     def convert(self, text: str, **environment: str) -> Conversion:
         self.write("compose.yaml", dedent(text).lstrip("\n"))
-        loaded = load([Path("compose.yaml")], environment=environment, read=read_file, cwd=self.directory, name="shop")
+        loaded = load(
+            [Path("compose.yaml")], environment=environment, read=read_project_file, cwd=self.directory, name="shop"
+        )
         assert loaded.project is not None, list(map(str, loaded.findings))
         return convert(loaded.project)
 

@@ -47,7 +47,8 @@ def volumes_of_job(job: Job) -> tuple[LostVolume, ...]:
 
 def removed_bundle_volumes(bundle: Bundle, jobs: Iterable[Job], spec: BundleSpec | None) -> Iterator[LostVolume]:
     """Yield the bundle volumes that may hold data, and that `spec` no longer has. None deletes the bundle."""
-    nodes = {job.spec.role: job.status.node for job in jobs if job.spec.bundle_volumes and job.status.node}
+    placed = (job for job in jobs if job.spec.bundle_volumes)
+    nodes: dict[str, str] = {job.spec.role: job.status.node for job in placed if job.status.node}
     for role, data in bundle.status.data.items():
         retained = spec.volumes if spec is not None and role in ROLES[: spec.replica_count] else ()
         if node := data.node or nodes.get(role):

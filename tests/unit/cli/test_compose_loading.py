@@ -9,9 +9,10 @@ from random import Random
 import pytest
 
 from rmctl.cli.compose.conversion import convert, load_findings
-from rmctl.cli.compose.loader import load, load_name, read_file
+from rmctl.cli.compose.loader import load, load_name
 from rmctl.cli.compose.nodes import Node, Origin, Part, Scalar, Variable, entries_of, find, items_of, plain
 from rmctl.cli.compose.project import Project
+from rmctl.cli.manifests.compose import read_project_file
 from tests.compose.cases import DIRECTORY, Case
 from tests.fuzz.targets import TARGETS
 
@@ -315,14 +316,17 @@ def test_random_input_passes_the_fuzz_target(name: str) -> None:
 
 def test_the_name_is_found_even_if_the_services_are_invalid(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("name: ${NAME}\nservices: {app: {image: '${IMAGE:?}', env_file: none}}\n")
-    assert load_name([Path("compose.yaml")], environment={"NAME": "Shop"}, read=read_file, cwd=tmp_path) == ("shop", ())
+    assert load_name([Path("compose.yaml")], environment={"NAME": "Shop"}, read=read_project_file, cwd=tmp_path) == (
+        "shop",
+        (),
+    )
 
 
 def test_a_directory_named_dot_env_is_ignored_and_a_fifo_does_not_block(tmp_path: Path) -> None:
     (tmp_path / ".env").mkdir()
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "compose.yaml").write_text(APP + "    env_file: pipe\n")
-    loaded = load([Path("compose.yaml")], environment={}, read=read_file, cwd=tmp_path, name="shop")
+    loaded = load([Path("compose.yaml")], environment={}, read=read_project_file, cwd=tmp_path, name="shop")
     assert [str(finding).partition('"./pipe": ')[0] for finding in loaded.findings] == [
         "compose.yaml:4: services.app.env_file: cannot read "
     ]

@@ -10,9 +10,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rmctl.cli.compose.conversion import convert
-from rmctl.cli.compose.loader import load, read_file
+from rmctl.cli.compose.loader import load
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.compose.translation.passwords import is_password_name
+from rmctl.cli.manifests.compose import read_project_file
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.substitution import substitute
 from tests.support.compose_conversion import Shop, fields, findings
@@ -136,7 +137,7 @@ def test_a_password_in_any_other_field_is_an_error_that_does_not_show_it(shop: S
 
 def test_a_password_is_not_shown_as_a_project_name_or_profile(shop: Shop) -> None:
     shop.write("compose.yaml", "name: ${DB_PASSWORD}\nservices: {web: {image: app}}")
-    loaded = load([Path("compose.yaml")], environment={}, read=read_file, cwd=shop.directory)
+    loaded = load([Path("compose.yaml")], environment={}, read=read_project_file, cwd=shop.directory)
     assert [text.partition(" looks")[0] for text in findings(convert(loaded.project))] == [
         "error 1 name: ${DB_PASSWORD}"
     ]
