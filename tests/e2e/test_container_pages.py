@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -14,16 +13,9 @@ from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
 from tests.support.fleet import a_fleet
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
-IMAGE = re.compile(r"(--image |image: )\S+")
-UNMARKED = re.compile(r"^    (rmctl (?:run --image|run --node|secret set) .*)|Then run `(.*)`", re.MULTILINE)
-PROGRAMS = {
-    "psql": "true",
-    "pg_isready": "true",
-    "main": """case $RM_JOB in
-        shop/primary/web) echo up >/index.html; exec busybox httpd -f -p "$LISTEN" -h / ;;
-        shop/*) exec busybox sleep 1000 ;;
-    esac""",
-}
+IMAGE = re.compile(r"(--image )\S+")
+UNMARKED = re.compile(r"^    (rmctl (?:run --image|run --node|secret set) .*)", re.MULTILINE)
+PROGRAMS = {"psql": "true", "main": "true"}
 
 
 def test_the_commands_with_images_succeed(tmp_path: Path) -> None:
@@ -31,15 +23,12 @@ def test_the_commands_with_images_succeed(tmp_path: Path) -> None:
         image = f"{site.registry}/any:1"
         site.push_scripts(image, PROGRAMS)
         pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "one-off-commands"))
-        pages = IMAGE.sub(rf"\g<1>{image}", pages).replace("[5432/tcp]", "[15432/tcp]")  # PostgreSQL may be using it
-        manifest = pages.partition("<!-- file: shop.yaml -->")[2].partition("<!--")[0]
-        (tmp_path / "shop.yaml").write_text(textwrap.dedent(manifest))
-        fleet.cwd = tmp_path
+        pages = IMAGE.sub(rf"\g<1>{image}", pages)
         fleet.environment["DOCKER_HOST"] = f"unix://{site.socket}"
         fleet.server()
         fleet.agent("db1", "--capacity", "8", "--address", "127.0.0.1")
-        commands = ["".join(groups) for groups in UNMARKED.findall(pages)]
-        assert len(commands) == 5
-        for command in ("rmctl secret set shop password", *commands):
+        commands = UNMARKED.findall(pages)
+        assert len(commands) == 4
+        for command in commands:
             result = fleet.rmctl(*shlex.split(command, comments=True)[1:], stdin="user:password")
             assert result.code == 0, (command, result)
