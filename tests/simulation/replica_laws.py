@@ -39,7 +39,7 @@ class _LossAware(Laws):
 
 
 class PrivateNetworkLaws(_LossAware):
-    """The jobs that share a replica's network or volumes never run on two nodes at once, unless one node was lost."""
+    """The jobs that share a replica's network or volumes never span two nodes, unless one node was lost."""
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         spec = command.spec

@@ -59,7 +59,7 @@ class Server:
         self.store.write(lambda tx: secrets.put(tx, "default", NAME, key, digest))
 
     def keys_after(self, seconds: float) -> tuple[str, ...]:
-        """Run the daily sweep after this long, and return the default project's remaining keys."""
+        """Run the daily sweep `seconds` later, and return the default project's remaining keys."""
         self.clock.time += seconds
         Housekeeping(self.store, self.clock, Retention(), (), self.files).sweep()
         with self.store.read() as tx:
