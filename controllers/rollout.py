@@ -62,6 +62,8 @@ class Member:
     """True if the job is `busy` because it is waiting for its `after` dependencies rather than for a permit."""
     splits_gang: bool = False
     """True if the job's gang has gained or lost a member, so it cannot run again until all members have the version."""
+    blocked: str = ""
+    """The reason why an outdated job keeps its old spec even after it has been released."""
 
 
 @dataclass(frozen=True)
@@ -148,6 +150,8 @@ class _Rollout:
         suspects = {job.name for job in previous.awaited} | ({previous.halt.job} if previous.halt else set())
         groups = {name: group for name, group in previous.groups.items() if version.groups.get(name) == group.version}
         progress = _retargeted(previous, version, members, groups) if is_new else previous
+        outdated = {member.name for member in members if member.state == "outdated"}
+        members, progress = _with_blocked_releases(members, progress)
         ignored = {m.name for m in members if m.group in groups and m.state != "outdated"} & set(previous.ignored)
         for name, digest in version.groups.items():
             group_members = [member for member in members if member.group == name]
@@ -169,10 +173,7 @@ class _Rollout:
             member.name: failure.at
             for member in members
             if (failure := member.failure) is not None
-            if is_new
-            or failure.excused
-            or member.state == "outdated"
-            or progress.excused.get(member.name) == failure.at
+            if is_new or failure.excused or member.name in outdated or progress.excused.get(member.name) == failure.at
         }
         return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused)
 
@@ -189,7 +190,8 @@ class _Rollout:
         for member in self.unready():
             if member.name in deadlines and self.now >= deadlines[member.name]:
                 limit = format_duration(self.policy.timeout_seconds or 0)
-                problem = f"not ready with the new spec within {limit}" + (member.detail and f": {member.detail}")
+                detail = member.blocked or member.detail
+                problem = f"not ready with the new spec within {limit}" + (detail and f": {detail}")
                 return Halt(reason="TimedOut", job=member.name, message=f"{member.label}: {problem}")
         return None
 
@@ -363,6 +365,23 @@ def _retargeted(
     failed = next((member.group for member in members if halt is not None and member.name == halt.job), None)
     protects = failed in unchanged and any(member.group == failed and member.state == "outdated" for member in members)
     return RolloutProgress(target=version.target, halt=halt if protects else None)
+
+
+def _with_blocked_releases(
+    members: Sequence[Member], progress: RolloutProgress
+) -> tuple[Sequence[Member], RolloutProgress]:
+    """Treat a released job as unready while it is blocked, so that its timeout runs.
+
+    Once it is unblocked, the job has to be released again, and gets a new timeout.
+    """
+    released = {*progress.ignored, *(job.name for job in progress.awaited if job.since is not None)}
+    behind = {member.name: member for member in members if member.state == "outdated" and member.name in released}
+    if not behind:
+        return members, progress
+    blocked = {name: changed(member, state="unready") for name, member in behind.items() if member.blocked}
+    unblocked = behind.keys() - blocked.keys()
+    awaited = tuple(AwaitedJob(name=job.name) if job.name in unblocked else job for job in progress.awaited)
+    return [blocked.get(member.name, member) for member in members], progress.model_copy(update={"awaited": awaited})
 
 
 def _with_suspension(progress: RolloutProgress, reason: SuspensionReason | None, now: float) -> RolloutProgress:

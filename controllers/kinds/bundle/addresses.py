@@ -64,9 +64,8 @@ def with_addresses(
         current_references = {} if job is None else _current_port_requirements(job)
         needed = current_references if name in held else _port_requirements(expected_job.references)
         document, endpoints = documents[name], _resolve_references(expected_job.key, needed, old, neighbours)
-        missing = next((key for key, resolved in endpoints.items() if not resolved), None)
-        if missing is not None and job is not None and is_serving(job):
-            waiting = waiting or f"{job_display_name(name)} is waiting for the address of {reference_of(missing).name}"
+        if job is not None and (reason := _hold_reason(job, endpoints)):
+            waiting = waiting or f"{job_display_name(name)} {reason}"
             on_hold.add(name)
             document, endpoints = (
                 current_document(job),
@@ -76,6 +75,19 @@ def with_addresses(
         resolved_documents[name] = without(document, "peers") | ({"peers": peers} if peers else {})
     uses = sorted({reference.key for expected_job in expected for reference in expected_job.references})
     return Addressing(resolved_documents, tuple(uses), waiting, frozenset(on_hold))
+
+
+def hold_reason(expected_job: ExpectedJob, job: Job, neighbours: Peers) -> str:
+    """Return why `with_addresses` would keep the job on its current spec, or an empty string."""
+    needed = _port_requirements(expected_job.references)
+    return _hold_reason(job, _resolve_references(expected_job.key, needed, job.spec.peers, neighbours))
+
+
+def _hold_reason(job: Job, endpoints: Mapping[str, Sequence[Place]]) -> str:
+    missing = next((key for key, resolved in endpoints.items() if not resolved), None)
+    if missing is None or not is_serving(job):
+        return ""
+    return f"is waiting for the address of {reference_of(missing).name}"
 
 
 def _port_requirements(references: Iterable[JobReference]) -> dict[str, bool]:

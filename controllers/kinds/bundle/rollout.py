@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rmctl.controllers.expansion import ExpectedJob
+from rmctl.controllers.kinds.bundle.addresses import hold_reason
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.members import PROBES
 from rmctl.controllers.messages import counted
@@ -90,6 +91,8 @@ def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Jo
     outdated = spec_version(job.spec) != spec_version(desired)
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(expected_job, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
+    if outdated and expected_job.references:
+        member = changed(member, blocked=hold_reason(expected_job, job, neighbours))
     will_retry = job.status.history_generation < bundle.generation
     return changed(member, stuck="") if will_retry else member
 

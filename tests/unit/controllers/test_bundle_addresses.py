@@ -10,6 +10,8 @@ import pytest
 from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.peers import restarts_for_peers
+from rmctl.controllers.rollout import promoted
+from rmctl.resources.kinds.job import LastExit
 from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
@@ -137,6 +139,63 @@ def test_an_unresolved_new_reference_does_not_stop_the_running_job() -> None:
     )
     refresh_peers(placed(stage, cache="node-c")).run()
     assert peers(stage) == {"cache": "10.0.0.c", "db": "10.0.0.a:5432"}
+
+
+def held_for_an_address(count: int = 1) -> BundleStage:
+    """Return a bundle whose rollout has released `web`, which cannot get the address in its new spec."""
+    cache = a_job_entry("cache")
+    stage = BundleStage.of(web(count=count), cache).up()
+    stage.change(web("cache.address", count=count), cache)
+    refresh_peers(stage).run()
+    return stage
+
+
+def halt_of(stage: BundleStage) -> tuple[str, str] | None:
+    halt = stage.bundle.status.rollout.halt
+    return None if halt is None else (halt.reason, halt.message)
+
+
+def test_a_rollout_times_out_while_a_job_is_held_for_an_address() -> None:
+    stage = held_for_an_address()
+    assert stage.run().requeue_after == 600
+    assert stage.condition_tuple()[2].count("is waiting for the address of cache") == 1
+    stage.now += 600
+    events = [event.type for _ in range(3) for event in stage.run().events]
+    assert events == ["RolloutFailed"]
+    assert halt_of(stage) == (
+        "TimedOut",
+        "ch/primary/web: not ready with the new spec within 10m: is waiting for the address of cache",
+    )
+    assert stage.jobs["ch.primary.web"].spec.command == ("serve",)
+
+
+def test_a_job_gets_a_new_timeout_once_it_has_the_address() -> None:
+    stage = held_for_an_address()
+    stage.now += 600
+    stage.run()
+    refresh_peers(placed(stage, cache="node-c")).run()
+    assert (stage.run().requeue_after, halt_of(stage), peers(stage)) == (600, None, {"cache": "10.0.0.c"})
+
+
+def test_a_crash_of_a_held_job_is_not_blamed_on_the_new_version() -> None:
+    stage = held_for_an_address()
+    crash = LastExit(at=stage.now, cause="exited", code=1, ran_seconds=1)
+    stage.job("ch.primary.web", last_exit=crash, consecutive_failures=1).run()
+    assert halt_of(stage) is None
+
+
+def test_a_promotion_skips_a_job_that_is_held_for_an_address() -> None:
+    stage = held_for_an_address(count=2)
+    stage.now += 600
+    stage.run()
+    status = stage.bundle.status
+    stage.bundle = replace(stage.bundle, status=status.model_copy(update={"rollout": promoted(status.rollout)}))
+    for _ in range(3):
+        stage.run()
+        assert (halt_of(stage), [job.name for job in stage.bundle.status.rollout.awaited]) == (
+            None,
+            ["ch.primary.web-2"],
+        )
 
 
 def three_db_clients() -> BundleStage:
