@@ -14,6 +14,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
+from tests.simulation.versions import has_version
 
 if TYPE_CHECKING:
     from tests.simulation.agent import SimAgent
@@ -61,7 +62,7 @@ class DependencyLaws(Laws):
         }
         return all(
             (other := replica.get(name)) is not None
-            and (other.spec.parameters, other.spec.image) == (entry.parameters, entry.image)
+            and has_version(other, entry)
             and other.spec.history_generation == bundle.generation
             and _has_reached(other, job.spec.after[entry.job_name])
             for entry in bundle.spec.jobs

@@ -20,6 +20,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.disruption_laws import ready_instance, same_group
+from tests.simulation.versions import blobs_of, has_version
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -260,7 +261,7 @@ def _is_outdated(owner: Owner, job: Job) -> bool:
     if isinstance(owner, NodeService):
         return job.spec.parameters != owner.spec.job.parameters
     entry = next(entry for entry in owner.spec.jobs if entry.job_name == job.spec.entry)
-    return (job.spec.parameters, job.spec.image) != (entry.parameters, entry.image)
+    return not has_version(job, entry)
 
 
 def _pin_key(owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec) -> tuple[object, ...]:
@@ -268,5 +269,13 @@ def _pin_key(owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec) -
     fields = (work.image, canonical(work.parameters), bool(work.secret_env), work.requirements.required_capacity)
     entry = work.entry if isinstance(work, JobSpec) else work.job_name
     container = work.container or Container()
-    blobs = tuple(filter(None, (getattr(file, "blob", None) for file in (work.files or {}).values())))
-    return owner, entry, *fields, blobs, tuple(container.volumes), container.cap_add, spec.network, spec.restarted_at
+    return (
+        owner,
+        entry,
+        *fields,
+        blobs_of(work),
+        tuple(container.volumes),
+        container.cap_add,
+        spec.network,
+        spec.restarted_at,
+    )
