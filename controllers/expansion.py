@@ -89,6 +89,14 @@ class ExpectedJob:
             if file.fill and file.digest is not None:
                 yield from filled_texts(path, self.texts[file.digest], file.each)
 
+    def find_parsed(self, document: Document) -> JobSpec | None:
+        """Return the spec in `document` without validating it again, provided that it only adds `historyGeneration`."""
+        if without(document, "historyGeneration") != self.document:
+            return None
+        spec = self.spec.model_copy(update={"history_generation": document["historyGeneration"]})
+        _cache_fingerprint(spec, run_fingerprint(self.spec))
+        return spec
+
     @cached_property
     def references(self) -> tuple[JobReference, ...]:
         """The references to other jobs' addresses in this job's spec and files."""
@@ -537,10 +545,14 @@ def run_fingerprint(spec: JobSpec) -> str:
             ),
         }
     )
+    _cache_fingerprint(spec, digest)
+    return digest
+
+
+def _cache_fingerprint(spec: JobSpec, digest: str) -> None:
     if len(_fingerprints) >= MAX_FINGERPRINTS:
         _fingerprints.clear()
     _fingerprints[id(spec)] = (spec, digest)
-    return digest
 
 
 def _files_of_run(spec: JobSpec) -> Document:

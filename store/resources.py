@@ -19,7 +19,7 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.tables import workflow_runs as runs_table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.draft import with_drafted
+from rmctl.store.draft import Draft, with_drafted
 from rmctl.store.errors import AlreadyExists, BeingDeleted, Conflict, NotFound
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.resource_rows import (
@@ -96,6 +96,8 @@ def list_pending(tx: Tx, kind: str, pool: str) -> tuple[AnyResource, ...]:
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[AnyResource, ...]:
     """Return the resources of a kind that have this label, ordered by name."""
     matches = RESOURCES.labelled(tx, kind, key, value)
+    if not matches and not isinstance(tx, Draft):
+        return ()
     matches = with_drafted(tx, kind, matches, lambda resource: resource.labels.get(key) == value)
     return tuple(r for r in matches if project is None or r.project == project)
 

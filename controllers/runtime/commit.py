@@ -99,6 +99,7 @@ def _sync_child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> No
                 labels=change.labels,
                 finalizers=change.finalizers,
                 owner=owner.uid if change.owned else None,
+                spec=change.parsed,
             )
             managed_fields.put(tx, created.uid, CONTROLLER, {"spec": change.spec})
         case Apply() if existing.owner == owner.uid and not existing.deleting:

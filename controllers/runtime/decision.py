@@ -10,7 +10,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Resource, Status, Unchanged
+from rmctl.resources.resource import Resource, Spec, Status, Unchanged
 from rmctl.store import effects, resources
 from rmctl.store.db.transaction import Tx
 
@@ -39,6 +39,8 @@ class Apply:
     finalizers: tuple[str, ...] = ()
     """Set only when the child is created."""
     owned: bool = True
+    parsed: Spec | None = field(default=None, compare=False)
+    """The validated spec of a new child, if the controller already has it."""
 
 
 @dataclass(frozen=True)

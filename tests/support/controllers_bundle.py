@@ -74,6 +74,8 @@ class BundleStage:
         old = self.jobs.get(name)
         if old is None:
             spec = JobSpec.model_validate(child.spec)
+            if child.parsed is not None:
+                assert (child.parsed, run_fingerprint(child.parsed)) == (spec, run_fingerprint(spec))
             self.jobs[name] = Job(
                 child.ref, f"u-{name}", 1, 1, spec, JobStatus(), child.spec, dict(child.labels), {}, child.finalizers
             )

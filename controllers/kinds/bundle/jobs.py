@@ -72,7 +72,8 @@ def changes(
             writes.append(Delete(job.ref))  # its entry was removed and added again since the last reconcile
             continue
         ref = Ref("job", name, bundle.project)
-        writes.append(Apply(ref, document, labels=expected_job.labels, finalizers=(INSTANCE_FINALIZER,)))
+        parsed = expected_job.find_parsed(document) if job is None else None
+        writes.append(Apply(ref, document, labels=expected_job.labels, finalizers=(INSTANCE_FINALIZER,), parsed=parsed))
     writes += [Delete(job.ref) for name, job in jobs.items() if name not in names and not job.deleting]
     return tuple(writes)
 
