@@ -18,15 +18,15 @@ import structlog
 log = structlog.get_logger("rmctl.task")
 SWITCH_SECONDS = 0.0005
 """The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
-GC_THRESHOLD = 20_000
-"""The number of allocations between garbage collections. Most objects are either short-lived or long-lived."""
+GC_THRESHOLDS = (50_000, 2, 10)
+"""Young collections are infrequent, because each one traverses the messages in flight on every agent's stream."""
 RESTART_DELAY_SECONDS = 1.0
 
 
 def tune_interpreter() -> None:
     """Tune the interpreter for a long-running process with many threads."""
     sys.setswitchinterval(SWITCH_SECONDS)
-    gc.set_threshold(GC_THRESHOLD)
+    gc.set_threshold(*GC_THRESHOLDS)
     gc.freeze()
     gc.enable()
 
