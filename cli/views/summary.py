@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rmctl.cli.views.wire import Document, metadata, namespace, ready, status, title
+from rmctl.cli.views.wire import Document, condition, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.records import progress
@@ -28,11 +28,12 @@ class Summary(NamedTuple):
     detail: str = ""
     sentence: str = ""
     facts: Sequence[Document] = ()
+    stalled: bool = False
 
     @property
     def is_problem(self) -> bool:
         """True if the resource is not ready but should be. A drain in progress, for example, is not a problem."""
-        return progress.is_problem(str(self.document.get("kind")), self.ready, self.reason)
+        return progress.is_problem(str(self.document.get("kind")), self.ready, self.reason, stalled=self.stalled)
 
     @property
     def is_finished(self) -> bool:
@@ -51,14 +52,15 @@ def read_table(response: Document, kind: str) -> list[Summary]:
         cells = dict(zip(names, map(str, row["cells"]), strict=True))
         document = {**row["object"], "apiVersion": "rmctl/v1", "kind": kind}
         line = (cells["Ready"], cells["Reason"], cells["Where"], cells["Detail"])
-        summaries.append(Summary(document, *line, str(row.get("sentence", "")), row.get("facts", ())))
+        details = (str(row.get("sentence", "")), row.get("facts", ()))
+        summaries.append(Summary(document, *line, *details, stalled=bool(row.get("stalled"))))
     return summaries
 
 
 def summary_from_condition(document: Document) -> Summary:
     """Build a summary directly from the Ready condition."""
-    state = ready(document)
-    return Summary(document, state.status, state.reason, detail=state.message)
+    state, stalled = ready(document), condition(document, "Stalled").get("status") == "True"
+    return Summary(document, state.status, state.reason, detail=state.message, stalled=stalled)
 
 
 def first_line(summary: Summary) -> str:

@@ -101,8 +101,7 @@ class StatusEntry(NamedTuple):
 
     def is_problem(self, now: float) -> bool:
         """Return True if the resource needs attention. Transient states count only when stalled or overdue."""
-        is_stuck = self.stalled and self.ready != "True"
-        if not (is_stuck or progress.is_problem(self.kind, self.ready, self.reason)) or self.is_finished:
+        if not progress.is_problem(self.kind, self.ready, self.reason, stalled=self.stalled) or self.is_finished:
             return False
         overdue = bool(self.since) and now - self.since >= TRANSIENT_GRACE_SECONDS
         return self.stalled or overdue or self.reason not in TRANSIENT_REASONS

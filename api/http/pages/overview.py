@@ -204,7 +204,9 @@ def resources(tx: Tx, lines: StatusSnapshot, project: str, *, problems: bool, ev
         in_project = (line for line in candidates if not kind.namespaced or line.project == project)
         listed += sorted(in_project, key=lambda line: line.stored_name)
     if problems:
-        listed = [line for line in listed if progress.is_problem(line.kind, line.ready, line.reason)]
+        listed = [
+            line for line in listed if progress.is_problem(line.kind, line.ready, line.reason, stalled=line.stalled)
+        ]
     stored = [resource for _, resource in read_resources(tx, listed[:MAX_LINES])]
     return Resources(
         project,

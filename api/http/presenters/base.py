@@ -146,6 +146,10 @@ class Presenter(Generic[R]):
         condition = conditions.find(self.resource.status.conditions, type_)
         return condition if condition is not None and condition.status == "True" else None
 
+    @property
+    def is_stalled(self) -> bool:
+        return self.true_condition("Stalled") is not None
+
     def summary(self, tiers: Tiers = NO_TIERS) -> Summary:
         status, reason, message = self.ready
         where, deleted_at = self.where(tiers) or "-", self.resource.deletion_timestamp

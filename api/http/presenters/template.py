@@ -10,4 +10,4 @@ class TemplatePresenter(Presenter[Template]):
     kind = "template"
 
     def has_subject(self) -> bool:
-        return self.true_condition("Stalled") is not None
+        return self.is_stalled

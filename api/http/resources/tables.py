@@ -80,7 +80,8 @@ def _row(document: Document, presenter: Presenter[Any], include: Include, tiers:
     age = format_age(presenter.now - instant(created)) if created else "<unknown>"
     name = job_display_name(metadata["name"]) if document["kind"] == "job" else metadata["name"]
     cells: list[Any] = [name, summary.ready, summary.reason, age, summary.where, cell(summary.detail)]
-    return {"cells": cells, "object": object_of(document, include)}
+    row = {"cells": cells, "object": object_of(document, include)}
+    return {**row, "stalled": True} if presenter.is_stalled else row
 
 
 def table_from_rows(columns: Sequence[str], rows: Sequence[Document], metadata: Document) -> Document:

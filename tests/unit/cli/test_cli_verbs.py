@@ -734,6 +734,15 @@ def test_a_future_reservation_is_not_a_problem(api: FakeApi, rmctl: Rmctl) -> No
     assert result.out == "reservation/day\n"
 
 
+@pytest.mark.parametrize("output", [(), ("-o", "name")])
+def test_a_wait_is_a_problem_once_it_has_stalled(api: FakeApi, rmctl: Rmctl, output: tuple[str, ...]) -> None:
+    waiting, blocked = (an_object("bundle", name, ("False", "WaitingForJob", "")) for name in ("patient", "blocked"))
+    blocked["status"]["conditions"].append({"type": "Stalled", "status": "True", "reason": "DependencyBlocked"})
+    api.lists("bundles", waiting, blocked)
+    out = rmctl("get", "bundles", "--problems", *output).out
+    assert ("blocked" in out, "patient" in out) == (True, False)
+
+
 def test_wide_output_shows_only_user_labels(api: FakeApi, rmctl: Rmctl) -> None:
     job = a_running_job("hello/primary/web", "node-a", 1)
     job["metadata"]["labels"] = {"rmctl/bundle": "hello", "team": "news"}

@@ -116,7 +116,7 @@ def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[Entry, ...]:
 def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     presenter = present(resource, now)
     ready, reason, where, detail = presenter.summary(tiers)
-    if progress.is_problem(resource.ref.kind, ready, reason):
+    if progress.is_problem(resource.ref.kind, ready, reason, stalled=presenter.is_stalled):
         look = "unsure" if ready == "Unknown" else "bad"
     else:
         look = "good" if ready == "True" else "idle"
