@@ -155,9 +155,13 @@ class Backlog:
         if self._freed_nodes is not None:
             self._freed_nodes.update(freed_nodes)
 
-    def recheck_nominations(self, node: str) -> None:
-        """Let the entries that are nominated on a node look for another, because it accepts fewer jobs than before."""
-        if any(node in nominee.nodes for nominee in self.nominees):
+    def recheck_queue(self, node: str) -> None:
+        """Handle a node that accepts fewer jobs than before.
+
+        Its nominees look for another node, and queued jobs that only this node could have run become unschedulable.
+        """
+        is_refreshed = self.policy is not None and 0 < len(self._entries) <= MAX_REFRESHED
+        if is_refreshed or any(node in nominee.nodes for nominee in self.nominees):
             self._start_round((node,), "")
 
     def _set_nominee(self, uid: str, after: Contender | None) -> None:
@@ -249,7 +253,7 @@ class Backlog:
             head = shape[0].resource
             if isinstance(head, Job) and head.status.queue is not None:
                 queued[head.project] += len(shape)
-            elif isinstance(head, Job) and _is_unschedulable(head):
+            elif isinstance(head, Job) and is_unschedulable(head):
                 unschedulable += len(shape)
         return queued, unschedulable
 
@@ -379,7 +383,7 @@ def _reason(resource: Pending) -> str:
     return "" if ready is None else ready.reason
 
 
-def _is_unschedulable(resource: Pending) -> bool:
+def is_unschedulable(resource: Pending) -> bool:
     unschedulable = conditions.find(resource.status.conditions, "Unschedulable")
     return unschedulable is not None and unschedulable.status == "True"
 
@@ -387,7 +391,7 @@ def _is_unschedulable(resource: Pending) -> bool:
 def _lacks_capacity(resource: Pending) -> bool:
     """Return True if the entry's last placement failed, or if it is a running array that needs more slots."""
     status = resource.status
-    has_missed = status.phase != "pending" or status.queue is not None or _is_unschedulable(resource)
+    has_missed = status.phase != "pending" or status.queue is not None or is_unschedulable(resource)
     return has_missed and _reason(resource) not in FROZEN_REASONS
 
 

@@ -304,7 +304,7 @@ class Fleet:
                 self.touched.add(("pool", resource.spec.pool))
                 if resource.spec.provider != "agent":  # a replacement can now be launched
                     self.backlog(resource.spec.pool).unblock()
-                self.backlog(resource.spec.pool).recheck_nominations(resource.name)
+                self.backlog(resource.spec.pool).recheck_queue(resource.name)
             case Pool():
                 self._pools.pop(resource.name, None)
             case NodeService() if resource.name in self._services:
@@ -335,7 +335,7 @@ class Fleet:
             if opened or (self._services and _is_usable(after) and not _is_usable(before)):
                 self.backlog(node.spec.pool).unblock()
             else:
-                self.backlog(node.spec.pool).recheck_nominations(name)
+                self.backlog(node.spec.pool).recheck_queue(name)
 
     def _view_of(self, node: Node) -> NodeView:
         capacity = self._capacities.get(node.name, {})

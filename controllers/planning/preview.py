@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import ExpectedJob, needs_new_instance
+from rmctl.controllers.fleet.backlog import is_unschedulable
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.status import has_failed
@@ -134,7 +135,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
             return Explanation(too_large.message, (), (), f"rmctl edit {job.belongs_to}")
         if position and turn.exceeded_limit(request, demand, view):
             return Explanation(position, (), (), position=position)
-        for claim in turn.held_claims():
+        for claim in () if is_unschedulable(job) else turn.held_claims():
             view.put_claim(claim)
     provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
     policy = provisioner.policy

@@ -137,6 +137,9 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         verdict = queueing.check(
             builder, requests, fleet, provisioner.policy, next(iter(assignment.gang.members), None)
         )
+        if verdict is None and not assignment.gang.members and queueing.held_claims(builder):
+            unheld = _assign(builder, provisioner, fleet, members, requests)  # as in `placement._schedule`
+            assignment = assignment if unheld.gang.members else unheld
         is_stuck = not assignment.gang.members and _lacks_program(builder, requests, fleet, provisioner.policy)
     if verdict is not None:
         return placement.report_verdict(_with_original_age(released), verdict)

@@ -258,12 +258,16 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         verdict = queueing.check(builder, [request], fleet, policy, assignment.placed)
         if verdict is not None:
             return report_verdict(builder, verdict)
+        held = queueing.held_claims(builder)
+        if held and assignment.placed is None:  # it never fits, so do not blame capacity that is held for others
+            unheld = _assign(builder, provisioner, request, fleet)
+            held, assignment = (held, assignment) if unheld.placed else ([], unheld)
         payload = summary(assignment.plan, policy.ranking).to_dict()
         payload["drawn"] = list(random_candidates(assignment.plan, policy.ranking))
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
         payload["replay"] |= {} if assignment.request.pin is None else {"pin": assignment.request.pin}
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
-        if builder.view.turn is not None and (held := queueing.held_claims(builder)):
+        if held:
             payload["replay"]["ahead"] = [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held]
         if not isinstance(result := assignment.plan.answer, Unschedulable):
             failure = None

@@ -96,6 +96,25 @@ def test_a_job_that_fits_an_empty_node_is_queued_and_is_not_a_problem(pool, flee
     assert (status.queued_jobs, status.unschedulable_jobs) == (2, 1)
 
 
+def test_a_queued_job_becomes_unschedulable_when_its_only_node_is_cordoned(pool, fleet):
+    stage = pool({})
+    stage.submit("running", 4)
+    stage.submit("next", 4)
+    fleet.apply("node/n1", {"cordoned": True})
+    assert stage.states("next") == ["NoFit"]
+
+
+@pytest.mark.parametrize("fields", [{}, {"gang": True, "count": 2}])
+def test_a_job_that_never_fits_does_not_count_held_capacity_as_used(pool, fields):
+    stage = pool(BACKFILL)
+    stage.submit("running", 1)
+    stage.submit("large", 4)
+    stage.submit("never", 5, **fields)
+    assert stage.held("large") == ["n1"]
+    assert "has 3 gpu free, 5 needed" in ready(stage.get("job", "never.primary.j"))[1]
+    assert "has 0 gpu free" not in repr(stage.fleet.why_of(stage.job("never")))
+
+
 def test_a_job_that_must_avoid_its_only_node_is_unschedulable(pool, fleet):
     pool({})
     entries = [{**a_gpu_bundle()["jobs"][0], "jobName": name} for name in "ab"]
