@@ -102,7 +102,9 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     moving = move is not None and not move.is_finished and move_rules.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:
         return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
-    node = status.node if builder.wanted_claim is None else builder.wanted_claim.node
+    disrupted = next((claim for claim in builder.view.allocations if claim.instance == permit.instance), None)
+    claim = builder.wanted_claim or disrupted  # `status.node` may belong to an older instance that is still stopping
+    node = status.node if claim is None else claim.node
     if builder.now >= permit.deadline or (node is not None and builder.view.node(node).lost):
         return False
     if builder.job.deleting:
