@@ -39,6 +39,13 @@ def other_members(builder: DecisionBuilder) -> list[Job]:
     return sorted((job for job in others if job.status.gang is not None), key=lambda job: job.spec.member)
 
 
+def _others_in_run(builder: DecisionBuilder) -> list[Job]:
+    """Like `other_members`, but without those added by a higher `count`, which wait for the next run."""
+    assert builder.status.gang is not None
+    size = builder.status.gang.size
+    return [other for other in other_members(builder) if other.spec.member <= size]
+
+
 def stage_of(status: JobStatus) -> GangStage:
     """Return the stage that a member has reached in its current attempt."""
     return "waiting" if status.gang is None or status.gang.attempt != status.attempt else status.gang.stage
@@ -65,7 +72,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     newest = max((other.status.attempt for other in others), default=0)
     if newest > builder.status.attempt:
         builder = _restart(builder, newest)
-    elif _has_lost_members(builder, others) or _has_missed_start(builder, others):
+    elif _has_lost_members(builder) or _has_missed_start(builder, others):
         builder = _restart(builder, builder.status.next_attempt)
     else:
         builder = _recover_from_rejection(builder)
@@ -77,11 +84,10 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     return _follow_failure(builder, others)
 
 
-def _has_lost_members(builder: DecisionBuilder, others: list[Job]) -> bool:
+def _has_lost_members(builder: DecisionBuilder) -> bool:
     """Return True if a member of the placed attempt has been deleted, because `count` was lowered."""
     assert builder.status.gang is not None
-    size = builder.status.gang.size
-    return builder.wanted_claim is not None and sum(other.spec.member <= size for other in others) < size - 1
+    return builder.wanted_claim is not None and len(_others_in_run(builder)) < builder.status.gang.size - 1
 
 
 def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
@@ -168,7 +174,7 @@ def describe_missing_addresses(builder: DecisionBuilder) -> str:
     A process cannot be given new addresses later, so references to other members must be up to date first.
     """
     known = {place.job: place.node for places in builder.job.spec.peers.values() for place in places}
-    for other in other_members(builder):
+    for other in _others_in_run(builder):
         name, status = messages.display_name(other), other.status
         is_placed = status.attempt == builder.status.attempt and stage_of(status) in PLACED_STAGES
         lacks_address = other.spec.rank == 0 and not status.address
@@ -196,7 +202,7 @@ def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     if instance.begin_key in builder.view.effects:
         return builder
     builder = with_stage(builder, "prepared")
-    late = next((other for other in other_members(builder) if stage_of(other.status) != "prepared"), None)
+    late = next((other for other in _others_in_run(builder) if stage_of(other.status) != "prepared"), None)
     if late is None:
         return builder.adding(effects=(effects.begin(builder.job, instance, claim.node),))
     if builder.view.node(claim.node).silent:

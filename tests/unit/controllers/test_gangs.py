@@ -227,6 +227,17 @@ def test_stopping_one_member_stops_the_gang_until_it_is_started(fleet: ElasticFl
     assert fleet.is_running()
 
 
+def test_a_gang_that_grows_while_it_is_being_prepared_starts_without_the_new_member(fleet: ElasticFleet) -> None:
+    fleet.refusal = lambda _agent, start: Deferred("pulling", 1.0) if start.spec.rank == 1 else None
+    fleet.apply("bundle/g", a_gang())
+    fleet.apply("bundle/g", a_gang(3))
+    fleet.refusal = lambda _agent, _start: None
+    fleet.wait(lambda: [state[0] for state in states(fleet)] == ["running", "running"], 5)
+    fleet.exit(LEADER, 0)
+    fleet.exit(FOLLOWER, 0)
+    assert (fleet.is_running(), fleet.get(LEADER).status.gang.size) == (True, 3)
+
+
 def test_lowering_the_count_restarts_the_remaining_members(fleet: ElasticFleet) -> None:
     running(fleet, count=3)
     fleet.apply("bundle/g", a_gang(2))
