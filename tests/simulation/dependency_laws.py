@@ -63,6 +63,7 @@ class DependencyLaws(Laws):
         return all(
             (other := replica.get(name)) is not None
             and has_version(other, entry)
+            and (other.spec.is_cron or (other.spec.restarted_at or 0) >= (bundle.spec.restarted_at or 0))
             and other.spec.history_generation == bundle.generation
             and _has_reached(other, job.spec.after[entry.job_name])
             for entry in bundle.spec.jobs
