@@ -185,7 +185,7 @@ class RolloutLaws:
     def _check_digest(self, command: EffectRecord, earlier: dict[tuple[object, ...], str]) -> None:
         """Starts use the pinned digest. Reapplying an old spec removes its pin, whereas an undo does not."""
         job = self._world.watcher.jobs.get(command.uid)
-        if job is None or job.spec.image is None:
+        if job is None or job.spec.image is None or command.generation != job.generation:
             return
         key = _pin_key(job.owner or "", job.spec, job.spec)
         pinned = self._pins.get(key)
