@@ -111,6 +111,8 @@ class JobInstance:
         """True if the instance was included in a Hello."""
         self.watched = False
         """True if a task has been started to call `run`."""
+        self.superseded = False
+        """True if a newer instance has replaced this one, which must therefore not start."""
         self.exit_requested = False
         """True if a server restored from a backup needs the exit resent, having lost its record of it."""
         self.owner = "" if (directory.path / DISOWNED_FILE).exists() else request.job_uid

@@ -58,7 +58,7 @@ from rmctl.agent.start_request import (
 )
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME, UNSUPPORTED
+from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME, STOPPED_FIRST, UNSUPPORTED
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
 from rmctl.resources.records.task_report import TaskBatch
@@ -295,9 +295,11 @@ class Supervisor:
             if isinstance(outcome, Applied):
                 await instance.change(state="running")
                 self._watch(instance)
+                if instance.superseded:  # too late to prevent the start
+                    await self.supersede(request.instance)
                 await self._prune_exited(request)
             else:
-                await self._discard(instance, "exited", outcome.detail)
+                await self._discard(instance, "stopped" if instance.superseded else "exited", outcome.detail)
         return outcome
 
     async def _launch_in_turn(self, instance: JobInstance, prepared: Prepared) -> Outcome:
@@ -317,7 +319,7 @@ class Supervisor:
         await self._files.remove_secrets(instance.request)
         if instance.request.slot:  # its command is either resent or reports the rejection
             return
-        if instance.listed or instance.facts.state == "prepared":
+        if instance.listed or instance.facts.state in ("prepared", "stopping"):
             await instance.change(state="exited", cause=cause, reason=reason)
 
     async def _remove(self, instance: JobInstance) -> None:
@@ -368,8 +370,10 @@ class Supervisor:
             self._tasks.start_soon(supervised, stop_orphans, (instance.request.instance,))
 
     async def supersede(self, instance_id: str) -> None:
+        """Stop an instance that has been replaced. Unlike a stop command, this does not wait for a start to finish."""
         instance = self._table.find(instance_id)
         if instance is not None:
+            instance.superseded = True
             await self.stop(instance_id, SUPERSEDED, min(SUPERSEDED_GRACE_SECONDS, instance.request.stop_grace_seconds))
 
     async def stop_orphans(self, instances: frozenset[str]) -> None:
@@ -497,6 +501,8 @@ class Supervisor:
             elif self._cgroup_root:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             command = environment.with_secrets(request, prepared.secrets, self._address).command
+            if instance.superseded:
+                return Rejected(STOPPED_FIRST, SUPERSEDED)
             result = await to_thread.run_sync(
                 lambda: launch(
                     self.shims,

@@ -59,6 +59,9 @@ def main(directory: str) -> int:
     if request["fence"] is not None and boottime() >= read_fence(request["fence"]):
         _respond({"errno": errno.EHOSTUNREACH, "error": "cut off from the server"})
         return 1
+    if os.path.exists(os.path.join(directory, "stop.json")):
+        _respond({"errno": errno.ECANCELED, "error": "stopped before it started"})
+        return 1
     exit_record = (_run_slot if request.get("slot") else _run_job)(directory, request, wakeup_fd)
     if exit_record is not None:
         if not request["clear"]:  # a container's processes are not the shim's descendants

@@ -64,6 +64,13 @@ def test_a_locked_instance_is_not_started_again(tmp_path: Path):
     )
 
 
+def test_a_job_that_is_stopped_while_its_shim_starts_is_not_started(tmp_path: Path):
+    directory, _ = start(tmp_path, "no-such-program")
+    directory.request_stop("stopped", "a newer instance took over", 0)
+    result = start(tmp_path, "touch", "ran")[1]
+    assert (result, (tmp_path / "ran").exists()) == (NotLaunched("touch: stopped before it started"), False)
+
+
 def test_a_job_with_an_expired_fence_is_not_started(tmp_path: Path):
     """The start request was delayed until the node was cut off, so the job may be running elsewhere by now."""
     write_fence(tmp_path / "fence", boottime() - 1)

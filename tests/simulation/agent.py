@@ -494,6 +494,10 @@ class SimAgent:
         return process.fenced and self.machine.fence_at <= self.world.scheduler.monotonic
 
     def _fork(self, process: Process) -> ApplyResult:
+        if process.stop_requested:
+            if process.alive:
+                self.machine.end(process, "stopped")
+            return Rejected("a newer instance took over", STOPPED_FIRST)
         if not self.machine.volumes.prepare(process.command):
             del self.machine.processes[process.facts.id]
             self.world.watcher.ended(process)

@@ -53,8 +53,6 @@ class Process:
     began: float
     stop_requested: bool = False
     """Whether it was asked to stop, as opposed to exiting on its own."""
-    pending_stop_seconds: float | None = None
-    """If it was stopped before it started: the number of seconds it runs before exiting."""
     exit_acknowledged: bool = False
     """Whether the server has acknowledged its exit."""
     image_digest: str | None = None
@@ -138,8 +136,6 @@ class Machine:
             self._watch_fence(process)
         self._changed(process)
         process.output.begin()
-        if process.pending_stop_seconds is not None:
-            self.stop_gracefully(process, process.pending_stop_seconds, "stopped")
 
     def fork_slot(self, process: Process, pid: int) -> None:
         process.began = self._clock.monotonic
@@ -165,7 +161,6 @@ class Machine:
             self.end(process, cause)
             return
         if not process.running:
-            process.pending_stop_seconds = seconds
             return
         if process.facts.state != "stopping":
             self.become(process, state="stopping")

@@ -15,6 +15,7 @@ from anyio import to_thread
 
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import AGENT_FAULT, root_cause
+from rmctl.agent.jobs import supervisor
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.agent.jobs.directories import InstanceDirectory
@@ -25,10 +26,11 @@ from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.start_request import Applied, Deferred, Probe, StartRequest
+from rmctl.agent.start_request import Applied, Deferred, Probe, Rejected, StartRequest
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect import STOPPED_FIRST
 from tests.support.waiting import until
 from tests.unit.agent.orders import an_order
 
@@ -105,6 +107,34 @@ async def test_an_instance_whose_watcher_fails_is_adopted_again(tmp_path: Path) 
         order = touching("a", then="exit 3")
         await node.run(order)
         assert ((await node.exit_of(order.instance)).code, node.faults) == (3, [])
+
+
+async def test_an_instance_that_is_superseded_during_a_slow_start_never_runs(tmp_path: Path, monkeypatch) -> None:
+    async with a_node(tmp_path) as node:
+        order, prepare = touching("a"), node.supervisor.volumes.prepare
+
+        async def reconnect_meanwhile(request: StartRequest) -> None:
+            node.supervisor.list_reportable()
+            await node.supervisor.supersede(request.instance)
+            await prepare(request)
+
+        monkeypatch.setattr(node.supervisor.volumes, "prepare", reconnect_meanwhile)
+        assert await node.supervisor.start(order, {}) == Rejected(STOPPED_FIRST, "a newer instance took over")
+        assert ((await node.exit_of(order.instance)).cause, node.files) == ("stopped", [])
+
+
+async def test_an_instance_that_is_superseded_just_after_its_launch_is_stopped(tmp_path: Path, monkeypatch) -> None:
+    async with a_node(tmp_path) as node:
+        order = touching("a", then="exec sleep 1000")
+
+        def launch_then_supersede(*args, **kwargs):
+            result = launch(*args, **kwargs)
+            node.supervisor.find(order.instance).superseded = True
+            return result
+
+        monkeypatch.setattr(supervisor, "launch", launch_then_supersede)
+        assert isinstance(await node.supervisor.start(order, {}), Applied)
+        assert (await node.exit_of(order.instance)).reason == "a newer instance took over"
 
 
 async def test_a_watcher_that_keeps_failing_stops_the_agent(tmp_path: Path) -> None:
