@@ -15,6 +15,8 @@ from rmctl.store.environment import Environment
 TOTALS_DEBOUNCE_SECONDS = 0.5
 BUSY_EXTRA_SECONDS = 4.5
 """Extra delay before totals are refreshed during a large apply, when each refresh gets more expensive."""
+LARGE_FLEET = 1000
+"""Above this number of nodes, both delays grow proportionally, because a pool's reconcile reads all of its nodes."""
 
 
 class FleetDomain:
@@ -68,11 +70,15 @@ class TotalsRefresh:
     def start_timer(self) -> bool:
         if self.due_at < math.inf or not self._fleet.touched:
             return False
-        self.due_at = self._environment.monotonic() + TOTALS_DEBOUNCE_SECONDS
+        self.due_at = self._environment.monotonic() + TOTALS_DEBOUNCE_SECONDS * self._scale
         return True
 
+    @property
+    def _scale(self) -> float:
+        return max(1.0, len(self._fleet.nodes.by_name) / LARGE_FLEET)
+
     def run(self, tx: Tx, *, busy: bool) -> None:
-        if self.due_at + busy * BUSY_EXTRA_SECONDS > self._environment.monotonic():
+        if self.due_at + busy * BUSY_EXTRA_SECONDS * self._scale > self._environment.monotonic():
             return
         for kind, name in sorted(self._fleet.touched):
             if resources.contains(tx, ref := Ref(kind, name)):
