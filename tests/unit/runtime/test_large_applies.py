@@ -9,7 +9,8 @@ import pytest
 from benchmarks.one_thread import SingleThreadedServer, SteppedEnvironment
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.problems import translate
-from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet import domain
+from rmctl.controllers.fleet.domain import TOTALS_DEBOUNCE_SECONDS, FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.reconcile_loop import BULK_EVERY, CLAIM_BATCH_SIZE, GATHER_SECONDS, ReconcileLoop
@@ -92,3 +93,19 @@ def test_a_large_apply_resumes_after_a_server_restart(server, tmp_path):
         for _ in range(2):
             store.write(lambda _tx: None)
         assert list(jobs(store).values()) == ["starting"] * BUNDLES
+
+
+@pytest.mark.parametrize(("nodes", "delays"), [(2, 1), (6, 3)])
+def test_a_large_fleet_refreshes_its_totals_less_often(tmp_path, monkeypatch, nodes, delays):
+    monkeypatch.setattr(domain, "LARGE_FLEET", 2)
+    with closing(SingleThreadedServer(tmp_path, nodes=nodes)) as server:
+        for _ in range(3):
+            server.wait(10)
+        server.run(1)
+        claimed = []
+        for _ in range(delays):
+            server.wait(TOTALS_DEBOUNCE_SECONDS)
+            server.wait(GATHER_SECONDS)
+            with server.store.read() as tx:
+                claimed.append(resources.get(tx, Ref("pool", "default")).status.claimed_capacity)
+    assert claimed == [0] * (delays - 1) + [0.1]
