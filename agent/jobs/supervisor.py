@@ -298,8 +298,11 @@ class Supervisor:
                 if instance.superseded:  # too late to prevent the start
                     await self.supersede(request.instance)
                 await self._prune_exited(request)
+            elif instance.superseded:  # whatever ended the start, it must not be retried
+                outcome = Rejected(STOPPED_FIRST, SUPERSEDED)
+                await self._discard(instance, "stopped", SUPERSEDED)
             else:
-                await self._discard(instance, "stopped" if instance.superseded else "exited", outcome.detail)
+                await self._discard(instance, "exited", outcome.detail)
         return outcome
 
     async def _launch_in_turn(self, instance: JobInstance, prepared: Prepared) -> Outcome:
