@@ -20,12 +20,12 @@ from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, queue
 from rmctl.store.db import tables
 from rmctl.store.db.statements import prepared
-from rmctl.store.notifications import EffectDue, Released, Reserved, ResourceDeleted, ResourceWritten
+from rmctl.store.notifications import EffectDue, EffectFinished, Released, Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.disruption_laws import DisruptionLaws
 from tests.simulation.drain_laws import DrainLaws
 from tests.simulation.list_laws import ListLaws
@@ -47,6 +47,7 @@ RECONNECT_GRACE_SECONDS = 10.0
 """When a node reconnects, a superseded instance is stopped within five seconds and exits within four more."""
 OVERDUE_SECONDS = 15.0
 """The longest that a key or effect may be overdue in the absence of faults."""
+CANCELLED_START = ("StartJob", "rejected", CANCELLED)
 _command_keys = prepared(
     select(tables.effects.c.uid, tables.effects.c.key).where(tables.effects.c.provider == "agents")
 )
@@ -81,6 +82,8 @@ class Watcher:
         self._given_up_at: dict[str, frozenset[str]] = {}
         """For each instance, the nodes that an operator had declared lost by the time it was placed."""
         self._given_up: set[str] = set()
+        self._abandoned: set[str] = set()
+        """The nodes that have been lost, given up or deleted at any time."""
         self._announced: set[str] = set()
         """Nodes that are about to be reclaimed, and are therefore expected to go silent."""
         self._since: dict[tuple[str, str], float] = {}
@@ -91,6 +94,8 @@ class Watcher:
         moving = self._moving()
         self._follow(notifications)
         self._follow_commands(notifications)
+        if EffectFinished(*CANCELLED_START) in notifications:
+            self._check_cancelled_starts()
         for laws in self._world.feature_laws:
             laws.committed(notifications)
         if any(
@@ -119,6 +124,16 @@ class Watcher:
         for command in commands:
             self.lists.command_issued(command)
 
+    def _check_cancelled_starts(self) -> None:
+        """A start is recorded as not applied only if that is true, unless the server has had to give up on the node."""
+        with self._world.committed() as tx:
+            for node in self._world.nodes:
+                for process in () if node.name in self._abandoned else node.machine.alive():
+                    uid, _, key = process.command.effect.partition(":")
+                    record = effects.find(tx, uid, key)
+                    if record is not None and (record.kind, record.state, record.code) == CANCELLED_START:
+                        self._world.fail(f"{record.id} is recorded as cancelled, but {node.name} has applied it")
+
     def _moving(self) -> list[tuple[str, str, int]]:
         """Return each moving job's UID, migration name and step count."""
         moves = ((uid, job.status.move) for uid, job in self.jobs.items())
@@ -136,6 +151,7 @@ class Watcher:
                         self._world.fail(f"{job.ref} was deleted while holding {held}")
                 case ResourceDeleted(resource=Node() as node):
                     self._phases.pop(node.name, None)
+                    self._abandoned.add(node.name)
                     self._world.machines.laws.deleted(node)
                     self.spares.deleted(node)
                     if self.clouds is not None:
@@ -192,6 +208,8 @@ class Watcher:
                 (self._announced.add if is_reclaimed(resource) else self._announced.discard)(resource.name)
                 if resource.status.given_up:
                     self._release_moves_from(resource.name)
+                if phase == "lost" or resource.status.given_up:
+                    self._abandoned.add(resource.name)
                 if phase == "lost" and before != "lost":
                     self._lost(resource)
                 self._world.machines.laws.written(resource)
