@@ -42,6 +42,7 @@ class Manager:
         effect_workers: int = 8,
         max_per_tx: int = MAX_RECONCILES_PER_TX,
         gather_seconds: float = 0.0,
+        timer_slack_seconds: float = 0.0,
         dry: bool = False,
         retention: Retention | None = None,
         scheduling: Scheduling = DEFAULT_SCHEDULING,
@@ -65,6 +66,7 @@ class Manager:
             controllers,
             max_per_tx=max_per_tx,
             gather_seconds=gather_seconds,
+            timer_slack_seconds=timer_slack_seconds,
             started_at=self.started_at,
         )
         self.effects = tuple(

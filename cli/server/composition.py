@@ -52,7 +52,7 @@ from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
-from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
+from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, TIMER_SLACK_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.blobs import MIB
 from rmctl.resources.records.effect import ApplyResult
@@ -132,6 +132,7 @@ class Server:
             [failpoint.wrap(driver) if settings.kill_at else driver, *machine_drivers, self._message_driver()],
             effect_workers=settings.effect_workers,
             gather_seconds=GATHER_SECONDS,
+            timer_slack_seconds=TIMER_SLACK_SECONDS,
             dry=settings.effects == "record",
             retention=Retention(cadence.keep_changes, cadence.keep_days, cadence.upkeep_seconds),
             scheduling=scheduling,

@@ -11,6 +11,7 @@
 #
 # A transaction runs a bounded number of reconciles. The dispatcher starts the next one when more keys are ready.
 # Under load the loop pauses briefly between transactions, so that one reconcile covers several writes.
+# A key that is waiting for a timer may run slightly late, so that several timers share a transaction.
 # The keys of a large apply wait in the bulk lane, and are admitted in batches whenever no other key is ready.
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ BULK_EVERY = 512
 """The maximum number of main-lane reconciles before the bulk lane gets a turn."""
 GATHER_SECONDS = 0.01
 """The pause between transactions, which lets work accumulate for the next one."""
+TIMER_SLACK_SECONDS = 0.1
+"""The minimum time from a transaction to the next timer, so that a backlog's retries share their commits."""
 BACKLOG_SECONDS = 0.001
 """The pause if keys are still ready: just long enough for other writes to get the writer's lock."""
 POLL_SECONDS = 5.0
@@ -69,6 +72,7 @@ class ReconcileLoop:
         *,
         max_per_tx: int = MAX_RECONCILES_PER_TX,
         gather_seconds: float = 0.0,
+        timer_slack_seconds: float = 0.0,
         started_at: float,
     ) -> None:
         """Each transaction runs a limited number of reconciles, after which the loop pauses for `gather_seconds`."""
@@ -78,6 +82,7 @@ class ReconcileLoop:
         self._controllers = controllers
         self._max_per_tx = max_per_tx
         self._gather_seconds = gather_seconds
+        self._timer_slack_seconds = timer_slack_seconds
         self.epoch = ClockEpoch(environment, started_at)
         self._writer = RetryingWriter(store, environment)
         self._outcomes = Outcomes(environment, self._writer)
@@ -166,6 +171,8 @@ class ReconcileLoop:
         self._next_due = math.inf if next_due is None else next_due
         now = self._environment.monotonic()
         backlog = self._next_due <= self._environment.now()
+        if not backlog and self._timer_slack_seconds:
+            self._next_due = max(self._next_due, self._environment.now() + self._timer_slack_seconds)
         pause = min(self._gather_seconds, BACKLOG_SECONDS) if backlog else self._gather_seconds
         self._paused_until, self._poll_at = now + pause, now + POLL_SECONDS
         self._signal.set()

@@ -162,3 +162,20 @@ def test_changing_a_pool_enqueues_its_nodes(server: SingleThreadedServer) -> Non
     server.wait(1.0)
     with server.store.read() as tx:
         assert [row.last_run_at for row in queue.list_all(tx) if row.kind == "node"] == [server.clock.time]
+
+
+def test_timers_share_a_transaction_but_do_not_delay_a_new_key(tmp_path: Path) -> None:
+    with closing(SingleThreadedServer(tmp_path, nodes=0)) as server:
+        server.passes._timer_slack_seconds = 10.0
+
+        def enqueue(name: str, seconds: float) -> None:
+            server.store.write(lambda tx: queue.enqueue(tx, Ref("pool", name), tx.now + seconds))
+
+        for number in (1, 2, 3):
+            enqueue(f"timer-{number}", number)
+        before = server.passes.reconcile_count
+        server.wait(1.5)
+        server.wait(2)
+        assert server.passes.reconcile_count - before == 1
+        enqueue("new", 0)
+        assert server.passes.reconcile_count - before == 4
