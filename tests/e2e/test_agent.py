@@ -181,7 +181,7 @@ async def test_a_stop_terminates_the_job_and_all_its_descendants(world: World):
 
 async def test_a_program_that_daemonizes_is_stopped_with_a_reason(world: World):
     await world.agent()
-    job = world.job(command=["sh", "-c", "setsid sh -c 'touch up; exec sleep 1000' & until [ -e up ]; do :; done"])
+    job = world.job(command=["sh", "-c", "setsid sh -c ': >up; exec sleep 1000' & until [ -e up ]; do :; done"])
     await world.send(job)
     ended = await world.state(job, "exited")
     assert (ended.code, ended.reason) == (0, "it left 1 process running in the background, which rmctl stopped")
