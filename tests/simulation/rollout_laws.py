@@ -20,7 +20,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
 from tests.simulation.disruption_laws import ready_instance, same_group
-from tests.simulation.versions import blobs_of, has_version
+from tests.simulation.versions import has_version
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -269,13 +269,5 @@ def _pin_key(owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec) -
     fields = (work.image, canonical(work.parameters), bool(work.secret_env), work.requirements.required_capacity)
     entry = work.entry if isinstance(work, JobSpec) else work.job_name
     container = work.container or Container()
-    return (
-        owner,
-        entry,
-        *fields,
-        blobs_of(work),
-        tuple(container.volumes),
-        container.cap_add,
-        spec.network,
-        spec.restarted_at,
-    )
+    blobs = tuple(filter(None, (getattr(file, "blob", None) for file in (work.files or {}).values())))
+    return owner, entry, *fields, blobs, tuple(container.volumes), container.cap_add, spec.network, spec.restarted_at

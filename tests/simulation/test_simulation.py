@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_PROFILE = share(3)
 DIGEST = """
 from tests.simulation.quiet import log_nothing
-from tests.simulation.world import Violation, World
+from tests.simulation.world import World
 log_nothing()
 world = World(7, "snapshots")
 world.run()

@@ -15,7 +15,3 @@ def has_version(job: Job, entry: JobEntry) -> bool:
 
 def _fields(work: JobEntry | JobSpec) -> tuple[object, ...]:
     return work.parameters, work.image, work.secret_env or None, work.requirements.required_capacity
-
-
-def blobs_of(work: JobEntry | JobSpec) -> tuple[str, ...]:
-    return tuple(filter(None, (getattr(file, "blob", None) for file in (work.files or {}).values())))

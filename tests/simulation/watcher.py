@@ -83,7 +83,7 @@ class Watcher:
         """For each instance, the nodes that an operator had declared lost by the time it was placed."""
         self._given_up: set[str] = set()
         self._abandoned: set[str] = set()
-        """The nodes that have been lost, given up or deleted at any time."""
+        """The nodes that have been lost, declared lost by an operator or deleted at any time."""
         self._announced: set[str] = set()
         """Nodes that are about to be reclaimed, and are therefore expected to go silent."""
         self._since: dict[tuple[str, str], float] = {}
@@ -125,7 +125,7 @@ class Watcher:
             self.lists.command_issued(command)
 
     def _check_cancelled_starts(self) -> None:
-        """A start is recorded as not applied only if that is true, unless the server has had to give up on the node."""
+        """A start is recorded as not applied only if that is true, unless its node was lost or deleted."""
         with self._world.committed() as tx:
             for node in self._world.nodes:
                 for process in () if node.name in self._abandoned else node.machine.alive():
