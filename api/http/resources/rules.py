@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from copy import deepcopy
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Problem, conflict, forbidden, stale
@@ -20,6 +20,7 @@ from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, job_display_name, job_key
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BY_NAME, KINDS
+from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.resources.wire import to_wire
 from rmctl.store import resources
@@ -42,6 +43,15 @@ MAX_USERS = 3
 """The maximum number of dependents named in a deletion error. The rest are only counted."""
 UNCONDITIONAL_WRITE_HINT = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
 PATH_SEGMENT = re.compile(r"\.?([^.\[\]]+)|\[(\d+)\]")
+
+
+class CheckedSpec(NamedTuple):
+    """The spec to store. `parsed` is None if there are errors."""
+
+    document: Document
+    parsed: Spec | None
+    errors: list[FieldError]
+    warnings: list[str]
 
 
 def check_preconditions(live: AnyResource | None, submission: Submission) -> None:
@@ -172,27 +182,27 @@ def _users_of_pool(tx: Tx, pool: str) -> list[str]:
     return users
 
 
-def check_spec(
-    kind: str, spec: Document, validation: Validation, *, new: bool = True
-) -> tuple[Document, list[FieldError], list[str]]:
-    """Return (spec to store, errors, warnings). Unknown fields are errors under Strict, and are dropped otherwise.
+def check_spec(kind: str, spec: Document, validation: Validation, *, new: bool = True) -> CheckedSpec:
+    """Validate a spec's fields. Unknown fields are errors under Strict, and are dropped otherwise.
 
     Stored resources may use the model's Python field names, such as `job_name`. New resources may not.
     """
+    model = BY_NAME[kind].spec
     try:
-        parse(BY_NAME[kind].spec, spec, by_name=not new)
+        parsed = parse(model, spec, by_name=not new)
     except Invalid as invalid:
         errors = list(invalid.errors)
     else:
-        return merge.without_nulls(spec), [], []
+        document = merge.without_nulls(spec)  # a null would count as an explicitly set field
+        return CheckedSpec(document, parsed if document == spec else model.model_validate(document), [], [])
     unknown = [error for error in errors if error.unknown]
     if validation == "Strict" or not unknown:
-        return spec, errors, []
+        return CheckedSpec(spec, None, errors, [])
     spec = deepcopy(spec)
     for error in unknown:
         _remove(spec, _steps(error.path.removeprefix("spec")))
-    pruned, remaining_errors, _ = check_spec(kind, spec, "Strict", new=new)
-    return pruned, remaining_errors, [error.message for error in unknown] if validation == "Warn" else []
+    warnings = [error.message for error in unknown] if validation == "Warn" else []
+    return check_spec(kind, spec, "Strict", new=new)._replace(warnings=warnings)
 
 
 def _steps(path: str) -> list[str | int]:

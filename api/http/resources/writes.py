@@ -362,11 +362,11 @@ def _check_spec(
 ) -> _ValidatedSpec:
     """Validate a new or changed spec. The store is read only through `lookups`, so that the result can be cached."""
     _check_size(ref, spec)
-    spec, malformed, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
+    spec, parsed, malformed, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
     errors = [*malformed, *(() if live is None else rules.immutable_errors(live, spec))]
-    if malformed:
+    if parsed is None:
         return _ValidatedSpec(spec, errors=errors)
-    parsed, before = BY_NAME[ref.kind].spec.model_validate(spec), None if live is None else live.spec
+    before = None if live is None else live.spec
     if options.caller is not None:
         projects.check_spec(options.caller, parsed)
     errors += new_value_errors(parsed, before)
