@@ -44,6 +44,11 @@ class GangAssignment(NamedTuple):
     machines: tuple[LaunchRequest, ...] = ()
     """The instances to launch for the members that fit on no existing node."""
 
+    @property
+    def placed(self) -> Placed | None:
+        """The first member's placement, or None if the gang is unschedulable."""
+        return next(iter(self.gang.members), None)
+
 
 @dataclass(frozen=True)
 class Provisioner:

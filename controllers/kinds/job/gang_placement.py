@@ -132,14 +132,14 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         return placement.report_conflicts(_with_original_age(released))
     with view.fleet.without(name for member in members for name in member.held) as fleet:
         requests = [_request(member.builder, fleet) for member in members]
-        with queueing.holding(builder, fleet):
-            assignment = _assign(builder, provisioner, fleet, members, requests)
-        verdict = queueing.check(
-            builder, requests, fleet, provisioner.policy, next(iter(assignment.gang.members), None)
+        attempt = queueing.place(
+            builder,
+            requests,
+            fleet,
+            provisioner.policy,
+            lambda: _assign(builder, provisioner, fleet, members, requests),
         )
-        if verdict is None and not assignment.gang.members and queueing.held_claims(builder):
-            unheld = _assign(builder, provisioner, fleet, members, requests)  # as in `placement._schedule`
-            assignment = assignment if unheld.gang.members else unheld
+        assignment, verdict = attempt.assignment, attempt.verdict
         is_stuck = not assignment.gang.members and _lacks_program(builder, requests, fleet, provisioner.policy)
     if verdict is not None:
         return placement.report_verdict(_with_original_age(released), verdict)

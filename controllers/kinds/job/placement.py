@@ -253,15 +253,12 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
-        with queueing.holding(builder, fleet):
-            assignment = _assign(builder, provisioner, request, fleet)
-        verdict = queueing.check(builder, [request], fleet, policy, assignment.placed)
-        if verdict is not None:
-            return report_verdict(builder, verdict)
-        held = queueing.held_claims(builder)
-        if held and assignment.placed is None:  # it never fits, so do not blame capacity that is held for others
-            unheld = _assign(builder, provisioner, request, fleet)
-            held, assignment = (held, assignment) if unheld.placed else ([], unheld)
+        attempt = queueing.place(
+            builder, [request], fleet, policy, lambda: _assign(builder, provisioner, request, fleet)
+        )
+        if attempt.verdict is not None:
+            return report_verdict(builder, attempt.verdict)
+        assignment, held = attempt.assignment, attempt.held
         payload = summary(assignment.plan, policy.ranking).to_dict()
         payload["drawn"] = list(random_candidates(assignment.plan, policy.ranking))
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
