@@ -11,6 +11,7 @@ from rmctl.controllers.undo_rules import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
@@ -46,6 +47,11 @@ def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterabl
         skips_down=isinstance(owner, NodeService),
         watches_new_groups=isinstance(owner, NodeService) or bool(owner.status.rollout.target),
     )
+
+
+def latest_restart(owner: Bundle | NodeService) -> float | None:
+    """Return when the owner was last restarted. A change may remove the time from its spec while jobs still wait."""
+    return latest((owner.spec.restarted_at, owner.status.restarted_at))
 
 
 def _is_restart(current: JobSpec, desired: JobSpec) -> bool:

@@ -13,7 +13,14 @@ from rmctl.controllers.image_pins import pin_service, with_digest
 from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.rollout import Member, Version, next_batch
-from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
+from rmctl.controllers.rollout_jobs import (
+    describe_halt,
+    describe_wait,
+    latest_restart,
+    member_of,
+    policy_of,
+    rollout_events,
+)
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.service_jobs import document_on, expand_service, is_present, selects, template_name
@@ -227,6 +234,7 @@ def _with_conditions(
         update={
             "observed_generation": service.generation,
             "templates": {template.name: template.generation for template in view.used_templates},
+            "restarted_at": latest_restart(service),
             "desired": len(nodes),
             "running": len(nodes) - len(down),
             "waiting": tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MAX_LISTED]),

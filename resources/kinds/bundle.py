@@ -216,6 +216,8 @@ class BundleStatus(Status):
     """The generation of each template that this status is based on, by name."""
     broken: Broken | None = None
     """The failure that caused the bundle to be marked as broken. Set while `state` is `broken`."""
+    restarted_at: Instant | None = None
+    """The latest `spec.restartedAt` so far, even if a later change has removed it from the spec."""
     delete_at: Instant | None = None
     """When the bundle will be deleted because of `deleteAfterSeconds`."""
 

@@ -13,7 +13,7 @@ from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Frozen, Int, Number, Text, Timestamp
+from rmctl.resources.model import Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import Selector, parse
@@ -165,6 +165,8 @@ class NodeServiceStatus(Status):
     """The resolved image digest for the current version, if the job refers to its image by tag."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of the template that this status is based on, by name."""
+    restarted_at: Instant | None = None
+    """The latest `spec.restartedAt` so far, even if a later change has removed it from the spec."""
     needs: Needs | None = None
     """The resources that the job uses on each node, with its template applied. Nodes set them aside for the service.
     Unset until the first reconcile."""

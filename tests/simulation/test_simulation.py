@@ -13,7 +13,7 @@ import pytest
 from rmctl.controllers.fleet import backlog
 from rmctl.controllers.registry import CONTROLLERS
 from tests.simulation.profiles import PROFILES
-from tests.simulation.world import Violation, World
+from tests.simulation.world import World
 from tests.support.sampling import share
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -88,8 +88,3 @@ def test_the_workload_covers_every_kind_with_a_controller() -> None:
 def test_invariants_hold_when_only_offers_replan_pending_jobs(monkeypatch, seed: int) -> None:
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
     World(seed, "crowded").run()
-
-
-@pytest.mark.xfail(raises=Violation, reason="the restart is then mistaken for `rmctl restart JOB`, which does not wait")
-def test_a_deferred_restart_keeps_waiting_if_the_bundle_drops_its_restart_time() -> None:
-    World(42, "answers").run()

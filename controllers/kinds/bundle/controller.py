@@ -16,7 +16,7 @@ from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
-from rmctl.controllers.rollout_jobs import rollout_events
+from rmctl.controllers.rollout_jobs import latest_restart, rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.template_rollouts import templates_to_enqueue
@@ -132,6 +132,7 @@ def _status(
         data=bundle.status.data,
         templates={template.name: template.generation for template in view.used_templates},
         broken=None if broken is None else broken.status,
+        restarted_at=latest_restart(bundle),
     )
 
 
@@ -148,6 +149,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),
         images=bundle.status.images,  # an undo may cancel the deletion
         data=bundle.status.data,
+        restarted_at=latest_restart(bundle),
     )
     children = tuple(Delete(job.ref) for job in view.jobs if not job.deleting)
     if remaining:

@@ -19,6 +19,7 @@ from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.rollout_jobs import latest_restart
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
@@ -265,7 +266,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     return changed(
         view,
         budget=Budget.of(owner),
-        owner_restarted_at=None if owner is None else owner.spec.restarted_at,
+        owner_restarted_at=None if owner is None else latest_restart(owner),
         missing_secret=next(missing, None),
     )
 

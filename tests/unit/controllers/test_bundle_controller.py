@@ -10,6 +10,7 @@ import pytest
 from rmctl.controllers.expansion import JOBS_FINALIZER
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.resources.conditions import condition
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec, Restarts
 from rmctl.resources.kinds.template import TemplateSpec
@@ -181,6 +182,14 @@ def test_a_restart_clears_a_missing_program_stall_until_the_job_reports_again() 
     assert stage.condition_tuple("Stalled") is None
     stage.mark_observed().run()
     assert stage.condition_tuple("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
+
+
+@pytest.mark.parametrize("restarted_at", [None, rfc3339(NOW - 60)])
+def test_the_status_keeps_the_latest_restart_time_when_the_spec_is_reverted(restarted_at: str | None) -> None:
+    stage = BundleStage.of().up()
+    stage.change(restartedAt=rfc3339(NOW)).run()
+    stage.change(restartedAt=restarted_at).run()
+    assert stage.bundle.status.restarted_at == NOW
 
 
 @pytest.mark.req("F144", "FA12")

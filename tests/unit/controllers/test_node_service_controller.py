@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.node_service import NodeServiceController, NodeServ
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Blocker, Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import NodeService, NodeServiceSpec, NodeServiceStatus, ServiceRollout
@@ -305,3 +306,9 @@ def test_canary_pauses_the_rollout():
     assert stage.ready("a").run().children == ()
     paused = "1 of 3 nodes updated; paused after the canary on a: run `rmctl promote node-service/ship` to continue"
     assert stage.condition_tuple() == ("False", "RollingOut", paused)
+
+
+def test_the_status_keeps_the_latest_restart_time_when_the_spec_is_reverted() -> None:
+    stage = Stage.of("a", "b", restartedAt=rfc3339(NOW))
+    stage.change().run()
+    assert stage.status.restarted_at == NOW
