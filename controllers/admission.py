@@ -342,8 +342,7 @@ def _fences(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     """Report jobs with `onDisconnect: stop` whose pool declares nodes lost before the job can be stopped."""
     errors = {}
     for job in jobs:
-        limits = _disconnect_settings(job.spec.pool, lookups)
-        if job.spec.on_disconnect == "stop" and not limits.fences:
+        if job.spec.on_disconnect == "stop" and not (limits := _disconnect_settings(job.spec.pool, lookups)).fences:
             pool = job.spec.pool
             problem = f"`stop` needs {FENCE_MARGIN_TEXT} before a node is declared lost, but pool {pool} has"
             hint = (

@@ -58,7 +58,7 @@ class Cache:
         return None if ref is None else self._resources[ref]
 
     def is_missing(self, ref: Ref) -> bool:
-        return ref in self._missing
+        return ref in self._missing or (self._kinds is not None and ref.kind not in self._kinds)
 
     def may_have_kind(self, kind: str, load_kinds: Callable[[], Iterable[str]]) -> bool:
         """Return False only if no resource of this kind exists."""

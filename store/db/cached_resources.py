@@ -151,7 +151,7 @@ class CachedResources:
         return bool(tx.execute(_has_children, {"o": uid}).scalar_one() if refs is None else refs)
 
     def labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[AnyResource, ...]:
-        if not tx.cache.may_have_kind(kind, partial(self.kinds, tx)):
+        if not self.may_have_kind(tx, kind):
             return ()
         matches = _peek_all(tx, LABELLED, (kind, key, value))
         if matches is None:
@@ -163,9 +163,13 @@ class CachedResources:
 
     def peek_labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[Ref, ...] | None:
         """Return the refs of the resources with this label, or None on a cache miss."""
-        has_kind = tx.cache.may_have_kind(kind, partial(self.kinds, tx))
+        has_kind = self.may_have_kind(tx, kind)
         refs: tuple[Ref, ...] | None = tx.cache.find_list(LABELLED, (kind, key, value)) if has_kind else ()
         return refs
+
+    def may_have_kind(self, tx: Tx, kind: str) -> bool:
+        """Return False only if no resource of this kind exists. `find` then needs no query for that kind."""
+        return tx.cache.may_have_kind(kind, partial(self.kinds, tx))
 
     def kinds(self, tx: Tx) -> tuple[str, ...]:
         """Return the distinct kinds of all stored resources, sorted by name."""

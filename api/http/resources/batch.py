@@ -36,6 +36,7 @@ from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
 from rmctl.store.replay import Replay
+from rmctl.store.resource_rows import RESOURCES
 from rmctl.store.specs.generations import OPERATIONS
 
 T = TypeVar("T")
@@ -248,8 +249,9 @@ def apply(
 
     if replay is not None:
         refs = [submission.ref for submission in submissions]
-        namesakes = [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]  # admission looks them up
-        replay.begin(tx, [*refs, *namesakes])
+        if RESOURCES.may_have_kind(tx, "node-service"):  # admission looks for one with each bundle's name
+            refs += [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]
+        replay.begin(tx, refs)
     return write_all((submission.ref, partial(write_with_secret, submission)) for submission in submissions)
 
 

@@ -148,6 +148,27 @@ def test_a_replay_is_rejected_if_its_pool_was_deleted_since_the_rehearsal(store)
         store.write(rehearsed)
 
 
+@pytest.mark.parametrize("before_rehearsal", [True, False])
+def test_a_replay_is_rejected_if_the_first_node_service_has_taken_a_bundles_name(store, before_rehearsal):
+    def add_service(tx: Tx) -> None:
+        resources.create(tx, Ref("node-service", "b-1"), {"pools": "all", "job": {"command": ["a"]}})
+
+    store.write(Apply([a_document("pool", "local"), *bundles(1)]))
+    request = Apply(bundles(2)) if before_rehearsal else Apply(bundles(2)).rehearse(store)
+    store.write(add_service)
+    with pytest.raises(Problem, match="already in use by node-service/b-1"):
+        store.write(request.rehearse(store) if before_rehearsal else request)
+
+
+def test_a_rehearsal_does_not_look_up_node_services_if_there_are_none(store):
+    store.write(Apply([a_document("pool", "local")]))
+    with store.read() as snapshot:
+        draft = Draft(snapshot, str, lambda: None)
+        Apply(bundles(2))(draft)
+    kinds = {lookup.parameters.get("k") for lookups in draft.read_set.lookups.values() for lookup in lookups}
+    assert kinds & {"bundle", "node-service"} == {"bundle"}
+
+
 def test_an_outdated_rehearsal_is_repeated_a_few_times(store, monkeypatch):
     monkeypatch.setattr("rmctl.store.replay.MAX_OUTDATED", 0)
     store.write(Apply([a_document("pool", "local"), *bundles(1)]))
