@@ -45,19 +45,20 @@ def redundant_entries(bundle: Bundle) -> frozenset[str]:
 def on_one_node(bundle: Bundle, jobs: Sequence[Job]) -> Iterator[tuple[str, Job]]:
     """Yield a message and a sample job for each entry whose primary or backup jobs are all on one node.
 
-    Co-located jobs are ignored.
+    Co-located jobs are ignored. A job that is stopping still counts for its node, since it may restart there.
     """
     for entry in counted_entries(bundle):
         for role in ("primary", "backup"):
-            placed = [
+            members = [
                 job
                 for job in jobs
                 if (job.spec.entry, job.spec.role) == (entry.job_name, role)
-                and job.status.phase in ("starting", "running")
+                and job.status.phase in ("starting", "running", "stopping")
                 and job.status.node
                 and not job.spec.co_locate_with
             ]
-            nodes = {job.status.node for job in placed}
+            placed = [job for job in members if job.status.phase != "stopping"]
+            nodes = {job.status.node for job in members}
             if len(placed) > 1 and len(nodes) == 1:
                 last = placed[-1]
                 first = job_display_name(placed[0].name)

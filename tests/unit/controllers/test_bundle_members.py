@@ -155,6 +155,12 @@ def test_all_members_on_one_node_are_reported_until_one_leaves() -> None:
     assert stage.condition_tuple("ResilienceDegraded") == ("False", "Compliant", spread)
 
 
+def test_a_member_that_is_restarting_on_another_node_keeps_the_entry_spread() -> None:
+    stage = three_members()
+    stage.all(node="node-a").job("ch.primary.web-2", "stopping", (False, "Stopping"), node="node-b").run()
+    assert stage.condition_tuple("ResilienceDegraded") is None
+
+
 def test_members_that_have_to_share_a_node_are_not_reported_for_it() -> None:
     stage = BundleStage.of(a_job_entry(count=2), a_job_entry("side", coLocateWith=["web"]))
     stage.run()
