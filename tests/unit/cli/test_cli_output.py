@@ -131,6 +131,12 @@ def test_describe_output_for_a_running_job(fleet: FakeApi, rmctl: Rmctl, golden:
     golden("cli/describe-a-job-that-runs.txt", result.out + result.err)
 
 
+def test_describe_lists_the_newest_effects(fleet: FakeApi, rmctl: Rmctl) -> None:
+    fleet.on("GET effects", Response({"items": [{**EFFECT, "key": f"start/{run}/1"} for run in range(1, 13)]}))
+    effects = rmctl("describe", "job/hello/primary/web").out.partition("Effects (last 10 of 12)\n")[2]
+    assert [word for word in effects.split() if word.startswith("start/")] == [f"start/{n}/1" for n in range(3, 13)]
+
+
 def test_output_for_a_crash_looping_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.lists("jobs", a_crashing_job())
     fleet.on("GET events", Response({"items": [EVENTS[0]]}))
