@@ -140,7 +140,9 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
             lambda: _assign(builder, provisioner, fleet, members, requests),
         )
         assignment, verdict = attempt.assignment, attempt.verdict
-        is_stuck = not assignment.gang.members and _lacks_program(builder, requests, fleet, provisioner.policy)
+        is_unschedulable = verdict is None and assignment.placed is None
+        never_fits = is_unschedulable and _never_fits(builder, requests, fleet, provisioner.policy)
+        is_stuck = never_fits and _lacks_program(builder, requests, fleet, provisioner.policy)
     if verdict is not None:
         return placement.report_verdict(_with_original_age(released), verdict)
     assert assignment.gang.plan is not None
@@ -149,6 +151,8 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         is_spread = any(other.owner in requests[0].separate for other in requests[1:])
         needs = f"needs {len(members)} separate nodes, and " if is_spread else ""
         problem = f"its gang of {len(members)} {needs}does not fit: {assignment.gang.reason}"
+        if never_fits and assignment.gang.plan.nodes and not builder.status.refusals:
+            problem = f"{problem.rstrip('.')}; it would not fit even if the pool were empty"
         return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
     claims = [
         claim_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))
@@ -173,11 +177,15 @@ def _request(member: DecisionBuilder, fleet: FleetView) -> Request:
     return changed(request, second_chance=request.second_chance | chances)
 
 
+def _never_fits(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
+    """Return True if waiting for other jobs to end will not help. That is unknown until every node has reported."""
+    return not builder.view.unheard and not fits_when_empty(requests, fleet, policy)
+
+
 def _lacks_program(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Return True if only the nodes that rejected a start keep the gang from ever fitting, so waiting will not help."""
-    if not builder.status.refusals or builder.view.unheard or fits_when_empty(requests, fleet, policy):
-        return False
-    return fits_when_empty([changed(request, excluded={}) for request in requests], fleet, policy)
+    """Return True if a gang that never fits would fit on the nodes that have rejected its start."""
+    anywhere = [changed(request, excluded={}) for request in requests]
+    return bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
 
 
 def _assign(

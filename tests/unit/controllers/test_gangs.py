@@ -69,6 +69,14 @@ def test_a_gang_with_more_members_than_nodes_says_that_each_needs_its_own(fleet:
     assert "its gang of 4 needs 4 separate nodes, and does not fit: 3 of 4 members fit" in fleet.condition(LEADER)[1]
 
 
+@pytest.mark.parametrize(("count", "never"), [(3, False), (4, True)])
+def test_a_gang_says_whether_waiting_for_other_jobs_can_help(fleet: ElasticFleet, count: int, never: bool) -> None:
+    fleet.apply("bundle/first", a_gang())
+    fleet.apply("bundle/g", a_gang(count))
+    reason, message = fleet.condition(LEADER)
+    assert (reason, "; it would not fit even if the pool were empty" in message) == ("NoFit", never)
+
+
 def test_a_gang_that_does_not_fit_holds_nothing_and_is_one_backlog_entry(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/first", a_gang())
     fleet.apply("bundle/g", a_gang())
