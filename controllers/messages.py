@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from rmctl.resources.kinds.bundle import Bundle
+
 
 def counted(number: int, noun: str) -> str:
     """Format a count with its noun, such as `1 job` or `2 jobs`."""
@@ -16,6 +18,11 @@ def missing_pool(pool: str, kind: str) -> str:
 def dormant(job: str) -> str:
     """Return the message for a stopped job or bundle. `job` is the job's display name."""
     return f"is stopped: run `rmctl start {job}` to start it"
+
+
+def retry_command(bundle: Bundle) -> str:
+    """Return the command that retries a bundle's failed jobs. A plain restart is refused if it has an array."""
+    return f"rmctl restart {bundle.ref}{' --failed' if bundle.spec.has_array else ''}"
 
 
 def fix_and_restart(problem: str, owner: str) -> str:

@@ -79,8 +79,8 @@ class BundleSpec(Spec):
     """Volumes that belong to the replica rather than to one job. The jobs that mount them share their data, and run on
     one node. Removing a name deletes its volume."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
-    """Pending jobs with a higher priority are scheduled first. Priority neither preempts running jobs nor reserves
-    capacity: a smaller job that fits is scheduled ahead of one that does not."""
+    """Pending jobs with a higher priority are scheduled first. Priority never preempts running jobs. A smaller job
+    that fits is scheduled ahead of one that does not, unless the pool has `queue.backfill`."""
     update: UpdateRule = UpdateRule()
     """How a change is rolled out."""
     restarted_at: Timestamp | None = None
@@ -97,6 +97,10 @@ class BundleSpec(Spec):
         Field(min_length=1, max_length=MAX_JOBS_PER_BUNDLE, json_schema_extra=merged_by("jobName")),
     ]
     """The jobs in each replica. The limit of 64 includes the additional jobs created by `count`."""
+
+    @property
+    def has_array(self) -> bool:
+        return any(entry.tasks is not None for entry in self.jobs)
 
     @model_validator(mode="after")
     def _jobs(self) -> BundleSpec:

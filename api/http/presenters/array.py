@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters import permits
+from rmctl.api.http.presenters import batch, permits
 from rmctl.api.http.presenters.base import Findings, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import OUTPUT_LINES, JobPresenter, launch_sections, next_steps
 from rmctl.api.http.presenters.report import Fact, Link, Section, truncated
@@ -62,6 +62,8 @@ class ArrayPresenter(JobPresenter):
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         job, plan = self.resource, sources.explanation
         failed = failed_tasks(tx, job)
+        if steps := batch.next_steps(tx, job):
+            return Findings([*batch.sections(tx, job), *_failure_sections(tx, job, failed)], steps)
         sections = [
             *(self._plan_sections(plan) if plan else ()),
             *launch_sections(tx, job),

@@ -8,6 +8,7 @@ from rmctl.api.http.presenters import permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Section
+from rmctl.controllers.messages import retry_command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -75,5 +76,5 @@ class BundlePresenter(Presenter[Bundle]):
         rows = tuple(JobPresenter(job, tx.now).status_row() for job in jobs)
         sections = [Section("children", "Jobs", rows), permits.held_by(jobs, tx.now)]
         if self.resource.status.broken:
-            return Findings(sections, (self.command("restart"),))
+            return Findings(sections, (retry_command(self.resource),))
         return Findings(sections, tuple(f"rmctl why {name}" for name, status, *_ in rows if status != "True")[:1])

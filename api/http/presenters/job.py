@@ -9,9 +9,11 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, 
 from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
+from rmctl.controllers.messages import retry_command
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, utc_time
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Clock, Job, LastExit, Run
 from rmctl.resources.kinds.job_entry import LOOPBACK
 from rmctl.resources.kinds.job_files import JobFile
@@ -338,6 +340,9 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     yield from [moves.must_leave(tx, job)] if migration is None else moves.sections(tx, migration)
     if (deferred := job.status.deferred) is not None:
         yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
+    if (bundle := _bundle_of(tx, job)) is not None and job_display_name(job.name) in bundle.status.held:
+        waiting = f"waiting for its turn in the rollout; `rmctl why {bundle.ref}` shows the progress"
+        yield Section("held", "Pending change", (waiting,))
     yield permits.relevant_to(tx, job)
     yield from launch_sections(tx, job)
     runs = (job.status.schedule or Clock()).runs[:MAX_RUNS]
@@ -393,7 +398,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         return (f"rmctl describe {node.ref}", node_data.mark_lost_command(tx, node.name))
     stalled = conditions.find(job.status.conditions, "Stalled")
     if stalled is not None and stalled.status == "True" and stalled.reason == "InvalidSpec":
-        return (f"rmctl edit {job.belongs_to}", f"rmctl restart {job.belongs_to}")
+        return (f"rmctl edit {job.belongs_to}", _restart_command(tx, job))
     if job.status.node and not job.spec.active:
         return (f"rmctl start {name}",)
     match ready.reason if ready else "":
@@ -414,11 +419,24 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         case "RunMissed" | "Scheduled" if job.spec.is_cron and not job.status.node:
             return (f"rmctl restart {name}   # runs it now",)
         case "CrashLooping" | "Recovering" | "Broken" | "Dropped":
-            return (f"rmctl logs {name} --previous", f"rmctl restart {job.belongs_to}")
+            return (f"rmctl logs {name} --previous", _restart_command(tx, job))
         case "Dormant":
             return (f"rmctl start {name}",)
         case _:
             return (f"rmctl logs {name} -f",) if job.status.node else (f"rmctl describe {job.ref}",)
+
+
+def _restart_command(tx: Tx, job: Job) -> str:
+    """Return the command that restarts a failing job. `--failed` would skip a job that is still being restarted."""
+    bundle = _bundle_of(tx, job)
+    if bundle is None or not bundle.spec.has_array:
+        return f"rmctl restart {job.belongs_to}"
+    return retry_command(bundle) if job.status.verdict else f"rmctl restart {job_display_name(job.name)}"
+
+
+def _bundle_of(tx: Tx, job: Job) -> Bundle | None:
+    owner = None if job.owner is None else resources.by_uid(tx, job.owner)
+    return owner if isinstance(owner, Bundle) else None
 
 
 def _has_nodes(tx: Tx, pool: str) -> bool:

@@ -36,6 +36,7 @@ from rmctl.api.http.resources.volumes import warn_of_lost_volumes, warn_of_volum
 from rmctl.api.http.services import Caller
 from rmctl.controllers import admission
 from rmctl.controllers.admission import Lookups
+from rmctl.controllers.messages import retry_command
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
@@ -459,7 +460,7 @@ def _hint_for_unchanged(live: AnyResource) -> str:
     A custom resource's spec may have become invalid, because unchanged specs are not revalidated.
     """
     if live.ref.kind == "bundle" and live.status.broken is not None:
-        return f"rmctl restart {live.ref}"
+        return retry_command(live)
     current = [condition for condition in live.status.conditions if condition.observed_generation >= live.generation]
     ready, stalled = (conditions.find(current, name) for name in ("Ready", "Stalled"))
     if stalled is not None and stalled.status == "True":

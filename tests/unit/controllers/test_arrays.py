@@ -112,6 +112,26 @@ def test_an_array_that_fits_nowhere_says_why(fleet: ArrayFleet) -> None:
     assert totals(fleet) == {"completed": 10}
 
 
+def test_why_points_to_the_dependency_that_an_array_is_waiting_for(fleet: ArrayFleet) -> None:
+    fleet.submit(3, a_job_entry("prepare", runToCompletion=True), after={"prepare": "completed"})
+    report = fleet.why(ARRAY)
+    assert report.steps == ("rmctl why job/lab/primary/prepare",)
+    assert {section.id for section in report.sections} & {"after", "planned", "refused-nodes"} == {"after"}
+    fleet.hold_tasks()
+    fleet.exit("job/lab/primary/prepare", 0)
+    assert fleet.why(ARRAY).steps == ("rmctl tasks lab/primary/sweep",)
+
+
+def test_why_never_suggests_a_plain_restart_of_a_bundle_with_an_array(fleet: ArrayFleet) -> None:
+    web = "job/lab/primary/web"
+    fleet.submit(1, a_job_entry("web", requirements={"maxRestartsPerHour": 1}))
+    fleet.exit(web, 1)
+    assert fleet.why(web).steps[-1] == "rmctl restart lab/primary/web"
+    fleet.wait(lambda: fleet.get(web).status.phase == "running", 60)
+    fleet.exit(web, 1)
+    assert {fleet.why(name).steps[-1] for name in (web, BUNDLE)} == {"rmctl restart bundle/lab --failed"}
+
+
 def test_a_failed_task_is_retried_and_then_fails_the_job_but_not_the_bundle(fleet: ArrayFleet) -> None:
     fleet.exit_code = lambda task: int(task.index == 4)
     fleet.submit({"total": 10, "retries": 1})

@@ -270,3 +270,14 @@ def test_a_malformed_after_is_rejected(fields: dict[str, Any], error: str) -> No
     with pytest.raises(Invalid) as raised:
         parse(BundleSpec, a_bundle(a_job_entry(**fields)), path="spec")
     assert list(map(str, raised.value.errors)) == [f"spec.jobs[0].after: {error}"]
+
+
+def test_why_says_that_a_job_is_waiting_for_its_turn_in_a_rollout(fleet: ElasticFleet) -> None:
+    for program in ("old", "new"):
+        web = a_job_entry("web", count=2, command=[program], requirements={"requiredCapacity": 0.1})
+        fleet.apply("bundle/site", a_bundle(web, update={"canary": 1}))
+    is_held = {
+        job.spec.command[0]: any(section.id == "held" for section in fleet.why_of(job).sections)
+        for job in fleet.list("job")
+    }
+    assert is_held == {"new": False, "old": True}
