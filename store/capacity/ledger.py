@@ -141,7 +141,7 @@ ALLOCATIONS = CachedTable(allocations.c.uid, allocation_of, order_by=["id"])
 FREE = CachedTable(
     node_scalars.c.node, lambda row: FreeAmount(row.resource, row.capacity - row.allocated), order_by=["resource"]
 )
-BLOCKS = CachedTable(node_blocks.c.node, lambda row: row, order_by=["since"])
+BLOCKS = CachedTable(node_blocks.c.node, lambda row: row, order_by=["since", "reason", "cause"])
 
 
 def scalars(allocation: Allocation) -> tuple[tuple[str, int], ...]:

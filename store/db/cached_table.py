@@ -40,6 +40,8 @@ class CachedTable(Generic[T]):
         """If a cached list already has `max_rows` rows, `put` evicts it instead of extending it."""
         table = key.table
         assert table.name not in TABLES, f"{table.name} is already cached"
+        # PostgreSQL returns ties in any order, and the memory audit would report the difference.
+        assert where or set(table.primary_key.columns.keys()) <= {key.name, *order_by}, "the order must be total"
         self._name, self._key, self._parse, self.max_rows = table.name, key.name, parse, max_rows
         self._order, self._identity = attrgetter(*order_by), attrgetter(*table.primary_key.columns.keys())
         self._ordered_by_key = set(order_by) <= set(table.primary_key.columns.keys())

@@ -297,3 +297,10 @@ def test_a_killed_write_leaves_neither_a_cordon_nor_a_block(tmp_path: Path) -> N
     with contextlib.closing(Store.open(tmp_path, FakeClock(), WATCHES)) as store, store.read() as tx:
         node = resources.get(tx, Ref("node", "n"))
         assert (node.spec.cordoned, node.spec.taints, ledger.blocks(tx, "n")) == (False, (), ())
+
+
+def test_blocks_from_one_transaction_are_listed_in_a_fixed_order(store: Store) -> None:
+    added = [("draining", "b"), ("draining", "a"), ("cordoned", "")]
+    store.write(lambda tx: [ledger.block(tx, "n", reason, cause) for reason, cause in added])
+    rows = store.write(lambda tx: ledger.block_rows(tx, "n"))
+    assert [(row.reason, row.cause) for row in rows] == sorted(added)
