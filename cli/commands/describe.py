@@ -146,8 +146,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     _print_sections(session, [section for section in details if section["id"] != "children"])
     _section("Conditions", table_lines([_condition_cells(condition, clock) for condition in conditions(document)]))
     effects = _effects(session, document)
-    title = "Effects" if len(effects) <= MAX_EFFECTS else f"Effects (last {MAX_EFFECTS} of {len(effects)})"
-    _section(title, table_lines([_abbreviate(effect_cells(effect, clock)) for effect in effects[-MAX_EFFECTS:]]))
+    heading = "Effects" if len(effects) <= MAX_EFFECTS else f"Effects (last {MAX_EFFECTS} of {len(effects)})"
+    _section(heading, table_lines([_abbreviate(effect_cells(effect, clock)) for effect in effects[-MAX_EFFECTS:]]))
     _section("Runs", table_lines([_abbreviate(run_cells(run, clock)) for run in _runs(session, document)]))
     for owner in meta.get("ownerReferences") or ():
         out(safe(f"Owner       {owner.get('kind')}/{owner.get('name')}"))

@@ -44,6 +44,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds import spare_pool
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.kinds.spare_pool import SpareChange
@@ -459,7 +460,7 @@ def _hint_for_unchanged(live: AnyResource) -> str:
 
     A custom resource's spec may have become invalid, because unchanged specs are not revalidated.
     """
-    if live.ref.kind == "bundle" and live.status.broken is not None:
+    if isinstance(live, Bundle) and live.status.broken is not None:
         return retry_command(live)
     current = [condition for condition in live.status.conditions if condition.observed_generation >= live.generation]
     ready, stalled = (conditions.find(current, name) for name in ("Ready", "Stalled"))
