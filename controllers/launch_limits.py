@@ -6,14 +6,13 @@ Provider failures never count here. They trigger a backoff for all jobs, through
 from __future__ import annotations
 
 from rmctl.controllers.instance_description import describe
-from rmctl.controllers.messages import counted
+from rmctl.controllers.messages import counted, retry_command
 from rmctl.controllers.supply import Supply
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.node import InstanceDescription
 from rmctl.resources.kinds.pool import Pool, Tier
-from rmctl.resources.names import job_display_name
 
 NOT_ON_DISK = {"subnets", "tags", "labels", "capacity_reservation"}
 """The launch settings that do not affect what an instance can run."""
@@ -32,7 +31,7 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
     return {
         tier.name: (
             f"{refusal.node}, a new instance with the same image, rejected the job ({refusal.reason}); "
-            f"fix the job or the tier's `machine`, or retry with `rmctl restart {job_display_name(job.name)}`"
+            f"fix the job or the tier's `machine`, or retry with `{retry_command(job)}`"
         )
         for tier in (elastic if refusals else ())
         if (refusal := refusals.get(_image_of(tier, supply))) is not None
@@ -54,7 +53,7 @@ def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
     instances = counted(len(used), "instance")
     return (
         f"the job has used {instances} in the last hour, and machinesPerJobPerHour is {limit} in pool {pool.name}; "
-        f"run `rmctl restart {job_display_name(job.name)}` to reset the count"
+        f"run `{retry_command(job)}` to reset the count"
     )
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import job_display_name
 
 
 def counted(number: int, noun: str) -> str:
@@ -20,9 +22,13 @@ def dormant(job: str) -> str:
     return f"is stopped: run `rmctl start {job}` to start it"
 
 
-def retry_command(bundle: Bundle) -> str:
-    """Return the command that retries a bundle's failed jobs. A plain restart is refused if it has an array."""
-    return f"rmctl restart {bundle.ref}{' --failed' if bundle.spec.has_array else ''}"
+def retry_command(target: Bundle | Job) -> str:
+    """Return the command that retries a bundle or a job. A plain restart is refused if it would include an array."""
+    if isinstance(target, Bundle):
+        name, has_array = str(target.ref), target.spec.has_array
+    else:
+        name, has_array = job_display_name(target.name), target.spec.tasks is not None
+    return f"rmctl restart {name}{' --failed' if has_array else ''}"
 
 
 def fix_and_restart(problem: str, owner: str) -> str:

@@ -431,7 +431,7 @@ def _restart_command(tx: Tx, job: Job) -> str:
     bundle = _bundle_of(tx, job)
     if bundle is None or not bundle.spec.has_array:
         return f"rmctl restart {job.belongs_to}"
-    return retry_command(bundle) if job.status.verdict else f"rmctl restart {job_display_name(job.name)}"
+    return retry_command(bundle if job.status.verdict else job)
 
 
 def _bundle_of(tx: Tx, job: Job) -> Bundle | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.messages import refused_start
+from rmctl.controllers.messages import refused_start, retry_command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
@@ -66,7 +66,7 @@ def describe_refusals(refusals: Sequence[Refusal]) -> str:
 def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
     """Describe the rejected starts and suggest a fix."""
     remedy = NEW_INSTANCE_REMEDY if any(refusal.machine_image for refusal in refusals) else REMEDIES[cause_of(refusals)]
-    return f"{describe_refusals(refusals)}. {remedy}, then run `rmctl restart {display_name(job)}` to retry immediately"
+    return f"{describe_refusals(refusals)}. {remedy}, then run `{retry_command(job)}` to retry immediately"
 
 
 def cause_of(refusals: Sequence[Refusal]) -> str:
@@ -104,4 +104,4 @@ def display_name(job: Job) -> str:
 
 
 def files_refused(job: Job, error: str | None) -> str:
-    return f"{error}. Fix the error, then run `rmctl restart {display_name(job)}` to apply the new files"
+    return f"{error}. Fix the error, then run `{retry_command(job)}` to apply the new files"

@@ -385,7 +385,9 @@ def test_a_node_that_rejects_slots_costs_no_attempt(fleet: ArrayFleet) -> None:
     fleet.refusal = lambda agent, _start: Rejected("no such file", NO_PROGRAM) if agent.name == "a" else None
     fleet.submit(3, requirements=DROP)
     fleet.advance(12)
-    assert fleet.condition(ARRAY, "Stalled")[0] == "NoProgram"
+    reason, message = fleet.condition(ARRAY, "Stalled")
+    assert reason == "NoProgram"
+    assert message.endswith(" --failed` to retry immediately"), "a plain restart of an array is refused"
     fleet.join("b")
     assert fleet.results() == [DONE] * 3
 
