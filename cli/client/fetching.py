@@ -157,7 +157,8 @@ def fetch_summaries(
         for target in targets:
             project = target.project or session.project
             path = paths.item(target, project) if target.name else paths.collection(target.kind, project)
-            rows = read_table(client.get(path, table_query), target.kind.name)
+            table = read_table(client.get(path, table_query), target.kind.name)
+            rows = (row.scoped(session.scope_message) for row in table)
             summaries += sorted(rows, key=lambda row: project_and_name(row.document))
         session.client.is_limited |= client.is_limited
     return summaries

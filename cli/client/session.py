@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 DEFAULT_PROJECT = "default"
 
+COMMAND = re.compile(r"\brmctl (?P<project>-n \S+ )?(?=[a-z])")
+QUOTED_COMMAND = re.compile(f"(?<=`){COMMAND.pattern}")
+
 
 class Session:
     """One invocation of rmctl. Files and connections are opened lazily."""
@@ -33,11 +36,11 @@ class Session:
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        """Close the connection, and make the commands in an error's hint refer to this server and project."""
+        """Close the connection, and make the commands that an error suggests refer to this server and project."""
         if "client" in vars(self):
             self.client.close()
         if isinstance(error, ApiStatusError | Stalled | TimedOut):
-            error.hint = self.scope_commands(error.hint) if error.hint else ""
+            error.message, error.hint = self.scope_message(error.message), self.scope_commands(error.hint)
 
     @cached_property
     def context(self) -> Context:
@@ -72,13 +75,19 @@ class Session:
     def scope_commands(self, text: str, project: str = "") -> str:
         """Add --context and -n to the rmctl commands in `text` where needed, so that they can be pasted as is.
 
-        `project` defaults to the session's project.
+        `project` defaults to the session's project. A command that already names a project keeps it.
         """
+        return COMMAND.sub(lambda command: self._scope(command, project), text)
+
+    def scope_message(self, message: str, project: str = "") -> str:
+        """Like `scope_commands`, but only within backticks, since a server's message may quote a user's text."""
+        return QUOTED_COMMAND.sub(lambda command: self._scope(command, project), message)
+
+    def _scope(self, command: re.Match[str], project: str) -> str:
         chosen = project or self.project
-        options = f"--context {self.flags.context} " if self.flags.context else ""
-        if chosen != (self.context.project or DEFAULT_PROJECT):
-            options += f"-n {chosen} "
-        return re.sub(r"\brmctl (?=[a-z])", lambda _: f"rmctl {options}", text)
+        context = f"--context {self.flags.context} " if self.flags.context else ""
+        needs_project = not command["project"] and chosen != (self.context.project or DEFAULT_PROJECT)
+        return f"rmctl {context}{f'-n {chosen} ' if needs_project else command['project'] or ''}"
 
     @cached_property
     def client(self) -> Client:

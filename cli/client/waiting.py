@@ -14,6 +14,7 @@ from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, UsageError
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import print_info, warn
+from rmctl.cli.views.summary import ScopeMessage
 from rmctl.cli.views.wire import (
     Document,
     blocker,
@@ -74,7 +75,7 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
     If `seconds` is None, there is no timeout. Raises TimedOut, Stalled or ApiStatusError.
     """
     progress = open_progress(live=not session.flags.output)
-    tracker = WaitTracker(targets, goal, session.project, progress)
+    tracker = WaitTracker(targets, goal, session.project, progress, session.scope_message)
     tracker.is_limited = session.client.is_limited
     try:
         with progress, closing(watch_all(session, tracker.topics(), Deadline(seconds))) as changes:
@@ -91,8 +92,14 @@ class WaitTracker:
     """Tracks the targets that have not reached the goal yet, and the latest state of each target."""
 
     def __init__(
-        self, targets: Sequence[Target], goal: Goal, default_project: str, progress: Progress | None = None
+        self,
+        targets: Sequence[Target],
+        goal: Goal,
+        default_project: str,
+        progress: Progress | None = None,
+        scope: ScopeMessage = lambda message, _project: message,
     ) -> None:
+        self._scope = scope
         self.goal = goal
         self.progress = progress or LineProgress()
         self.default_project = default_project
@@ -191,13 +198,14 @@ class WaitTracker:
         state = ready(document)
         if state.reason == "-" or (state.reason == "Deleting" and not state.message):
             return
-        message = f": {state.message}" if state.message else ""
+        message = f": {self._scope(state.message, namespace(document))}" if state.message else ""
         self.progress.update(title(document), f"{state.reason}{message}{_empty_pool_hint(document, self.is_limited)}")
 
     def _raise_if_stalled(self, document: Document) -> None:
         stall = stalled_condition(document)
         if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
-            text = f"{title(document)} is stalled ({stall.get('reason')}): {stall.get('message', '')}"
+            message = self._scope(stall.get("message", ""), namespace(document))
+            text = f"{title(document)} is stalled ({stall.get('reason')}): {message}"
             raise Stalled(text.rstrip(": "), hint=f"rmctl why {title(document)}")
         if self.goal == COMPLETED and is_in_broken_bundle(document):
             raise Stalled(f"{title(document)} {ready(document).message}", hint=f"rmctl why {title(document)}")

@@ -121,10 +121,10 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Watch
             try:
                 response = client.get(path, topic.query)
                 outage.end()
-                yield from _read_changes("LISTED", topic, response)
+                yield from _read_changes(session, "LISTED", topic, response)
                 yield WatchChange("SYNCED", kind.name, project=topic.project)
                 revision = str((response.get("metadata") or {}).get("resourceVersion", ""))
-                yield from _stream(client, path, topic, revision, deadline)
+                yield from _stream(session, client, path, topic, revision, deadline)
             except Unreachable as error:
                 client.close()
                 deadline.remaining_seconds()
@@ -164,7 +164,7 @@ class Outage:
 
 
 def _stream(
-    client: Client, path: str, topic: Topic, revision: str, deadline: Deadline
+    session: Session, client: Client, path: str, topic: Topic, revision: str, deadline: Deadline
 ) -> Generator[WatchChange, None, None]:
     query = {**topic.query, "watch": "1", "resourceVersion": revision, "allowWatchBookmarks": "true"}
     while True:
@@ -179,12 +179,12 @@ def _stream(
             version = (document.get("metadata") or {}).get("resourceVersion")
             query["resourceVersion"] = str(version or query["resourceVersion"])
             if event.get("type") != "BOOKMARK":
-                yield from _read_changes(str(event.get("type")), topic, document)
+                yield from _read_changes(session, str(event.get("type")), topic, document)
         if is_empty:
             time.sleep(RETRY_SECONDS)
 
 
-def _read_changes(type_: str, topic: Topic, response: Document) -> Generator[WatchChange, None, None]:
+def _read_changes(session: Session, type_: str, topic: Topic, response: Document) -> Generator[WatchChange, None, None]:
     """Yield a change for each resource in the response, which is a list, a single object, or a Table of either."""
     for summary in read_table(response, topic.kind.name):
-        yield WatchChange(type_, topic.kind.name, summary)
+        yield WatchChange(type_, topic.kind.name, summary.scoped(session.scope_message))

@@ -27,6 +27,8 @@ from rmctl.resources.records.messages import shortened
 
 MAX_EVENTS = 20
 MAX_EFFECTS = 10
+OUTPUT_GUTTER = "| "
+"""The server's prefix for a line of program output, which is shown verbatim."""
 LONG_ID = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{28}\b|(?<=\brun )([0-9a-f]{8})-[0-9a-f-]{27}\b")
 """Matches a commit hash or a run ID, and captures its short form."""
 
@@ -83,7 +85,7 @@ def why(
             continue
         if index:
             out()
-        out(safe(str(report.get("sentence") or "")))
+        out(safe(session.scope_message(str(report.get("sentence") or ""))))
         if report.get("sections"):
             out()
         _print_sections(session, report.get("sections") or ())
@@ -144,7 +146,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     out_lines(grid(_pairs(report.get("facts") or summary.facts) or [("Generation", generation)]))
     _section("Labels", [safe(f"{key}={value}") for key, value in sorted((meta.get("labels") or {}).items())])
     _print_sections(session, [section for section in details if section["id"] != "children"])
-    _section("Conditions", table_lines([_condition_cells(condition, clock) for condition in conditions(document)]))
+    condition_lines = table_lines([_condition_cells(condition, clock) for condition in conditions(document)])
+    _section("Conditions", list(map(session.scope_message, condition_lines)))
     effects = _effects(session, document)
     heading = "Effects" if len(effects) <= MAX_EFFECTS else f"Effects (last {MAX_EFFECTS} of {len(effects)})"
     _section(heading, table_lines([_abbreviate(effect_cells(effect, clock)) for effect in effects[-MAX_EFFECTS:]]))
@@ -160,7 +163,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     recent = [
         event for event in fetch_events(session, target, 2 * MAX_EVENTS) if event.get("type") not in LIFECYCLE_EVENTS
     ]
-    _section("Events (newest first)", _abbreviate(event_lines(recent[:MAX_EVENTS], clock)))
+    _section("Events (newest first)", _abbreviate(event_lines(recent[:MAX_EVENTS], clock, session.scope_message)))
     if effective:
         from rmctl.cli.effective import effective_lines
 
@@ -192,7 +195,9 @@ def _condition_cells(condition: Document, clock: ReferenceClock) -> tuple[str, .
 
 def _print_sections(session: Session, sections: Iterable[Document]) -> None:
     for section in sections:
-        _section(safe(section.get("title", "")), list(map(session.scope_commands, _aligned(section.get("rows") or ()))))
+        lines = _aligned(section.get("rows") or ())
+        scoped = [line if line.startswith(OUTPUT_GUTTER) else session.scope_commands(line) for line in lines]
+        _section(safe(section.get("title", "")), scoped)
 
 
 def _section(heading: str, escaped_lines: Sequence[str]) -> None:
@@ -202,10 +207,11 @@ def _section(heading: str, escaped_lines: Sequence[str]) -> None:
 
 
 def _aligned(rows: Sequence[Any]) -> list[str]:
-    """Align rows in columns. Each row is a list of cells or a single line of text."""
+    """Align rows in columns. Each row is a list of cells or a single line of text, which spans the columns."""
     cells = [[str(cell) for cell in row] if isinstance(row, list) else [str(row)] for row in rows]
     width = max(map(len, cells), default=0)
-    return table_lines([row + [""] * (width - len(row)) for row in cells])
+    aligned = iter(table_lines([row + [""] * (width - len(row)) for row in cells if len(row) != 1]))
+    return [safe(row[0]).rstrip() if len(row) == 1 else next(aligned) for row in cells]
 
 
 def _print_steps(session: Session, steps: Iterable[str]) -> None:

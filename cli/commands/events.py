@@ -20,6 +20,7 @@ from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
 from rmctl.cli.typer_app import AllProjects
+from rmctl.cli.views.summary import ScopeMessage
 from rmctl.cli.views.wire import ReferenceClock, integer, subject
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import shortened
@@ -55,7 +56,13 @@ def events(
         return 0
     if items:
         out_lines(
-            event_lines(items, ReferenceClock(session.now()), show_resource=target is None, projects=all_projects)
+            event_lines(
+                items,
+                ReferenceClock(session.now()),
+                session.scope_message,
+                show_resource=target is None,
+                projects=all_projects,
+            )
         )
     else:
         print_info(f"no events{f' for {target}' if target else ''}")
@@ -75,7 +82,14 @@ def _print_new_events(session: Session, target: Target | None, limit: int, proje
     for event in stream_events(session, target, limit=limit, project=project):
         clock, projects = ReferenceClock(session.now()), project == ALL_PROJECTS
         out_lines(
-            event_lines([event], clock, show_resource=target is None, projects=projects, min_widths=MIN_COLUMN_WIDTHS)
+            event_lines(
+                [event],
+                clock,
+                session.scope_message,
+                show_resource=target is None,
+                projects=projects,
+                min_widths=MIN_COLUMN_WIDTHS,
+            )
         )
         sys.stdout.flush()
     return 0
@@ -139,26 +153,27 @@ def _query(session: Session, target: Target | None, limit: int, project: str = "
 def event_lines(
     events: Sequence[Event],
     clock: ReferenceClock,
+    scope: ScopeMessage,
     *,
     show_resource: bool = False,
     projects: bool = False,
     min_widths: Sequence[int] = (),
 ) -> list[str]:
     """Format events as rows: age, severity, type with repeat count, optionally project and resource, and message."""
-    rows = [_cells(event, clock, show_resource=show_resource) for event in events]
+    rows = [_cells(event, clock, scope, show_resource=show_resource) for event in events]
     if projects:
         rows = [(*row[:3], str(event.get("project") or "-"), *row[3:]) for event, row in zip(events, rows, strict=True)]
     return table_lines(rows, min_widths=min_widths)
 
 
-def _cells(event: Event, clock: ReferenceClock, *, show_resource: bool) -> tuple[str, ...]:
+def _cells(event: Event, clock: ReferenceClock, scope: ScopeMessage, *, show_resource: bool) -> tuple[str, ...]:
     leading = (clock.age(event.get("lastAt")), str(event.get("severity", "Normal")))
     resource = (subject(event),) if show_resource else ()
     return (
         *leading,
         f"{event.get('type', '')}{_repetitions(event, clock)}",
         *resource,
-        shortened(str(event.get("message", ""))),
+        scope(shortened(str(event.get("message", ""))), str(event.get("project") or "")),
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rmctl.cli.views.wire import Document, condition, metadata, namespace, ready, status, title
@@ -13,6 +13,8 @@ from rmctl.resources.records import progress
 PROJECT = "PROJECT"
 HEADER = ("NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL")
 WIDE = ("GENERATION", "ADDRESS", "LABELS")
+ScopeMessage = Callable[[str, str], str]
+"""The type of `Session.scope_message`."""
 
 
 class Summary(NamedTuple):
@@ -39,6 +41,11 @@ class Summary(NamedTuple):
     def is_finished(self) -> bool:
         """True if the resource has finished, in which case it is listed only with `--all`."""
         return progress.is_finished(str(self.document.get("kind")), self.reason)
+
+    def scoped(self, scope: ScopeMessage) -> Summary:
+        """Make the suggested commands refer to the resource's project."""
+        project = namespace(self.document)
+        return self._replace(detail=scope(self.detail, project), sentence=scope(self.sentence, project))
 
 
 def read_table(response: Document, kind: str) -> list[Summary]:

@@ -32,8 +32,8 @@ NOT_READY = "it is not ready there yet"
 
 
 def scoped(text: str, project: str) -> str:
-    """Add `-n PROJECT` to each rmctl command in the text, unless the project is the default."""
-    return text if project in ("", "default") else re.sub(r"(^|`)rmctl ", rf"\1rmctl -n {project} ", text)
+    """Add `-n PROJECT` to each rmctl command in the text, unless the project is the default or the command has one."""
+    return text if project in ("", "default") else re.sub(r"(^|`)rmctl (?=[a-z])", rf"\1rmctl -n {project} ", text)
 
 
 def ask_administrator(command: str) -> str:

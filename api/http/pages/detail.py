@@ -172,7 +172,7 @@ def detail(
         owned_title=presenter.children_title,
         owned=tuple(owned),
         more_owned=len(children) - len(owned),
-        sections=tuple(_report_section(section) for section in _sections(report)),
+        sections=tuple(_report_section(section, resource.project) for section in _sections(report)),
         steps=report.steps,
         conditions=_conditions(resource, tx.now),
         rooms=node_capacities(tx, [resource]),
@@ -244,21 +244,24 @@ def _format_value(value: object) -> str:
     return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"
 
 
-def _report_section(section: Section) -> ReportSection:
+def _report_section(section: Section, project: str) -> ReportSection:
     if section.is_output:
         return ReportSection(section.id, section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
     header = tuple(next(rows)) if section.has_header else ()
-    return ReportSection(section.id, section.title, tuple(tuple(map(_cell, row)) for row in rows), "", header)
+    cells = tuple(tuple(_cell(text, project) for text in row) for row in rows)
+    return ReportSection(section.id, section.title, cells, "", header)
 
 
-def _cell(text: str) -> Cell:
-    return Cell(str(text), page_url(*text.ref) if isinstance(text, Link) else "")
+def _cell(text: str, project: str) -> Cell:
+    return Cell(str(text), page_url(*text.ref)) if isinstance(text, Link) else Cell(scoped(str(text), project), "")
 
 
 def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:
     return tuple(
-        Condition(c.type, c.status, c.reason, format_age(now - c.last_transition_time), c.message)
+        Condition(
+            c.type, c.status, c.reason, format_age(now - c.last_transition_time), scoped(c.message, resource.project)
+        )
         for c in resource.status.conditions
     )
 

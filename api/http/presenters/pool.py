@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from rmctl.api.http.presenters import machines
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.job import JobPresenter
-from rmctl.api.http.presenters.report import Fact, Row, Section
+from rmctl.api.http.presenters.report import Fact, Link, Row, Section
 from rmctl.controllers.messages import counted
 from rmctl.controllers.queue_messages import describe_use
 from rmctl.resources.durations import format_duration
@@ -17,6 +17,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
 from rmctl.resources.kinds.pool_queue import ProjectStatus
 from rmctl.resources.quantities import format_number, format_price, format_spend
+from rmctl.resources.records.messages import scoped
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -61,11 +62,11 @@ class PoolPresenter(Presenter[Pool]):
             Section("catalogs", "Catalogs", tuple(catalogs)),
             machines.backoffs(pool),
             Section("nodes", "Nodes", tuple(nodes)),
-            Section("pending-jobs", "Pending jobs", tuple(jobs)),
+            Section("pending-jobs", "Pending jobs", tuple(map(_with_project, jobs))),
             machines.console(tx, pool.name),
         ]
-        if jobs:
-            return Findings(sections, (f"rmctl why {jobs[0][0]}",))
+        if jobs and isinstance(first := jobs[0][0], Link):
+            return Findings(sections, (scoped(f"rmctl why {first}", first.ref.project),))
         needs_node = not nodes and pool.spec.elastic_tier is None
         return Findings(sections, (f"rmctl node join NAME --pool {pool.name}",) if needs_node else ())
 
@@ -92,6 +93,12 @@ def _list_pool(tx: Tx, name: str) -> tuple[list[Row], list[Row]]:
     jobs = (job for job in resources.list_pending(tx, "job", name) if isinstance(job, Job))
     node_rows: list[Row] = [Presenter(node, tx.now).status_row() for node in nodes]
     return node_rows, [JobPresenter(job, tx.now).status_row() for job in jobs]
+
+
+def _with_project(job: Row) -> Row:
+    """Add the job's project to the commands in its status row."""
+    name = job[0]
+    return (name, *(scoped(cell, name.ref.project) for cell in job[1:])) if isinstance(name, Link) else job
 
 
 def _project_row(project: ProjectStatus) -> Row:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cli_objects import a_node, a_running_job
+from tests.support.cli_objects import a_condition, a_job, a_node, a_running_job
 from tests.support.cli_runs import CliResult, Rmctl, at_terminal
 from tests.support.fake_api import FakeApi, Request, Response, presented
 
@@ -120,6 +120,43 @@ def test_a_suggested_command_includes_the_requested_project(api: FakeApi, rmctl:
         "Would fit if",
         "  1. it were small: rmctl -n team-b edit bundle/hello",
         "Next: rmctl -n team-b logs hello/web -f",
+    ]
+
+
+@pytest.mark.parametrize(
+    "args",
+    ["get jobs -A", "events -A", *(f"{verb} job/hello/web -n team-b" for verb in ("get", "describe", "why", "wait"))],
+)
+def test_a_command_in_a_message_includes_the_resources_project(api: FakeApi, rmctl: Rmctl, args: str) -> None:
+    message = "rmctl gave up; run `rmctl restart bundle/hello --failed`"
+    stalled = a_condition("Stalled", "True", "Dropped", message)
+    job = a_job("hello/primary/web", ("False", "Dropped", message), conditions=(stalled,))
+    job["metadata"]["namespace"] = "team-b"
+    path = f"{ROOT}/namespaces/team-b/jobs"
+    for collection in (JOBS, f"GET {path}"):
+        api.on(collection, lambda request: Response(presented(request, {"kind": "List", "items": [job]})))
+    api.on(f"GET {path}/hello.primary.web", lambda request: Response(presented(request, job)))
+    api.on(f"GET {path}/hello.primary.web/why", Response({"sentence": message}))
+    api.on("GET events", Response({"items": [an_event("team-b", "hello.primary.web") | {"message": message}]}))
+    api.on("GET effects", Response({"items": []}))
+    result = rmctl(*args.split())
+    printed = result.out + result.err
+    assert "rmctl gave up; run `rmctl -n team-b restart bundle/hello --failed`" in printed
+    assert "`rmctl restart" not in printed
+
+
+def test_a_report_keeps_program_output_and_other_projects_commands_as_they_are(api: FakeApi, rmctl: Rmctl) -> None:
+    output = {"title": "Output", "rows": ["| rmctl get jobs"]}
+    tasks = {"title": "Tasks", "rows": [["1", "failed"], ["and 2 more: rmctl tasks hello"]]}
+    report = {"sentence": "x", "sections": [output, tasks], "next": ["rmctl -n team-c why job/app/web"]}
+    api.on(f"GET {ROOT}/namespaces/team-b/jobs/hello.primary.web/why", Response(report))
+    assert rmctl("why", "job/hello/web", "-n", "team-b").out.splitlines()[2:] == [
+        "Output",
+        "  | rmctl get jobs",
+        "Tasks",
+        "  1  failed",
+        "  and 2 more: rmctl -n team-b tasks hello",
+        "Next: rmctl -n team-c why job/app/web",
     ]
 
 

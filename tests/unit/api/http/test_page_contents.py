@@ -65,6 +65,14 @@ def test_commands_can_be_pasted(scene):
     assert f"rmctl -n blue resume bundle/{LONG}" in act(scene, f"/bundle/{LONG}/pause?project=blue", reason="x")
 
 
+@pytest.mark.parametrize("page", ["failing", "bundle"])
+def test_commands_in_messages_include_the_project(scene, page):
+    body = text(scene, scene.pages[page]).partition("</title>")[2]
+    shown, _, _raw_status = body.partition('<details id="status">')
+    assert "rmctl -n blue restart encode" in shown
+    assert "rmctl restart encode" not in shown
+
+
 def test_a_node_page_links_to_its_jobs_in_other_projects(scene):
     assert f'href="/ui/job/{HOSTILE_JOB.name}?project=blue">job/' in text(scene, f"/node/{LONG}")
 
