@@ -23,12 +23,10 @@ def dormant(job: str) -> str:
 
 
 def retry_command(target: Bundle | Job) -> str:
-    """Return the command that retries a bundle or a job. A plain restart is refused if it would include an array."""
+    """Return the command that retries a bundle or a job, without rerunning the jobs or tasks that have completed."""
     if isinstance(target, Bundle):
-        name, has_array = str(target.ref), target.spec.has_array
-    else:
-        name, has_array = job_display_name(target.name), target.spec.tasks is not None
-    return f"rmctl restart {name}{' --failed' if has_array else ''}"
+        return f"rmctl restart {target.ref} --failed"
+    return f"rmctl restart {job_display_name(target.name)}{'' if target.spec.tasks is None else ' --failed'}"
 
 
 def fix_and_restart(problem: str, owner: str) -> str:

@@ -98,10 +98,6 @@ class BundleSpec(Spec):
     ]
     """The jobs in each replica. The limit of 64 includes the additional jobs created by `count`."""
 
-    @property
-    def has_array(self) -> bool:
-        return any(entry.tasks is not None for entry in self.jobs)
-
     @model_validator(mode="after")
     def _jobs(self) -> BundleSpec:
         names = [entry.job_name for entry in self.jobs]

@@ -11,6 +11,7 @@ from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources
+from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 JOB_ORDER = ("stuck", "migrating", "terminated", "moved", "migrated")
@@ -37,7 +38,7 @@ class DrainPresenter(Presenter[Drain]):
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
-        forced = "; any remaining jobs are then terminated with the machine" if status.force else ""
+        forced = "; any remaining jobs are then evicted" if status.force else ""
         yield Fact("Node", spec.node, Ref("node", spec.node))
         yield Fact("Phase", status.phase)
         yield Fact("Moved", f"{status.counts.moved} of {status.counts.total}")
@@ -72,7 +73,8 @@ class DrainPresenter(Presenter[Drain]):
             return ("rmctl get nodes",)
         if node is not None and node.status.terminate is not None:
             return (f"rmctl why {node.ref}",)
-        if status.cancelled and node is not None and not node.spec.cordoned:
+        has_ended = status.cancelled or (status.phase == "done" and not ledger.blocks(tx, name))
+        if has_ended and node is not None and not node.spec.cordoned:
             return (f"rmctl describe {node.ref}",)
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"

@@ -105,6 +105,7 @@ class JobPresenter(Presenter[Job]):
 
     def details(self, tx: Tx) -> Iterable[Section]:
         job = self.resource
+        yield _pending_change(tx, job)
         yield usage_section(tx, job)
         if files := sorted(job.spec.files.items()):
             rows = (_file_row(path, file, job.project) for path, file in files)
@@ -340,9 +341,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     yield from [moves.must_leave(tx, job)] if migration is None else moves.sections(tx, migration)
     if (deferred := job.status.deferred) is not None:
         yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
-    if (bundle := _bundle_of(tx, job)) is not None and job_display_name(job.name) in bundle.status.held:
-        waiting = f"waiting for its turn in the rollout; `rmctl why {bundle.ref}` shows the progress"
-        yield Section("held", "Pending change", (waiting,))
+    yield _pending_change(tx, job)
     yield permits.relevant_to(tx, job)
     yield from launch_sections(tx, job)
     runs = (job.status.schedule or Clock()).runs[:MAX_RUNS]
@@ -428,10 +427,17 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
 
 def _restart_command(tx: Tx, job: Job) -> str:
     """Return the command that restarts a failing job. `--failed` would skip a job that is still being restarted."""
-    bundle = _bundle_of(tx, job)
-    if bundle is None or not bundle.spec.has_array:
+    if job.spec.node_service:
         return f"rmctl restart {job.belongs_to}"
-    return retry_command(bundle if job.status.verdict else job)
+    bundle = _bundle_of(tx, job) if job.status.verdict else None
+    return retry_command(bundle or job)
+
+
+def _pending_change(tx: Tx, job: Job) -> Section:
+    bundle = _bundle_of(tx, job)
+    is_held = bundle is not None and job_display_name(job.name) in bundle.status.held
+    waiting = f"waiting for its turn in the rollout; `rmctl why {job.belongs_to}` shows the progress"
+    return Section("held", "Pending change", (waiting,) if is_held else ())
 
 
 def _bundle_of(tx: Tx, job: Job) -> Bundle | None:

@@ -133,7 +133,7 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
 
 def evicted_job(observed: ObservedJob) -> DrainedJob:
     if observed.job is not None and observed.job.spec.tasks is not None:
-        return entry(observed, "terminated", "had its running tasks evicted when the drain timed out")
+        return entry(observed, "terminated", "had any unfinished tasks evicted when the drain timed out")
     dropped = observed.is_dropped_by_eviction
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"

@@ -9,7 +9,7 @@ from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import gang, instances, launches, placement, queueing, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.messages import display_name
+from rmctl.controllers.kinds.job.messages import display_name, with_never_fits
 from rmctl.controllers.kinds.job.placer import claim_for, placement_event, placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import Sibling
@@ -151,8 +151,10 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         is_spread = any(other.owner in requests[0].separate for other in requests[1:])
         needs = f"needs {len(members)} separate nodes, and " if is_spread else ""
         problem = f"its gang of {len(members)} {needs}does not fit: {assignment.gang.reason}"
-        if never_fits and assignment.gang.plan.nodes and not builder.status.refusals:
-            problem = f"{problem.rstrip('.')}; it would not fit even if the pool were empty"
+        if never_fits and (nodes := assignment.gang.plan.nodes) and not builder.status.refusals:
+            problem = with_never_fits(problem)
+            if is_spread and nodes < len(members) and pool.spec.elastic_tier is None:
+                problem = f"its gang of {len(members)} {needs}pool {pool.name} has only {nodes}"
         return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
     claims = [
         claim_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))

@@ -51,6 +51,11 @@ def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
     return state, f"{exit_}, {start}. {budget}."
 
 
+def with_never_fits(problem: str) -> str:
+    """Add to a placement failure that waiting for other jobs to end will not help."""
+    return f"{problem.rstrip('.')}; it would not fit even if the pool were empty"
+
+
 def describe_refusals(refusals: Sequence[Refusal]) -> str:
     """Group the nodes by reason, for example `mytool: No such file or directory on node-a, node-b`."""
     nodes: dict[str, list[str]] = {}

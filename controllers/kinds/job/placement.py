@@ -274,15 +274,24 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
             notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
             rejection = _pin_rejection(request, fleet, policy)
             problem = _describe_pin(builder, request, rejection) or _lacks_engines(builder, fleet, policy)
+            sentence = str(payload["sentence"])
+            if assignment.plan.nodes and _never_fits(builder, pool):
+                sentence = messages.with_never_fits(sentence)
             failure = _Failure(
                 result.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
-                problem or f"{payload['sentence']}{notes}{launch_blocked_clause(request, fleet, policy)}",
+                problem or f"{sentence}{notes}{launch_blocked_clause(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
                 rejection,
                 result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
+
+
+def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:
+    """Return True if an unschedulable job would not fit in an empty pool. A queue would otherwise have accepted it."""
+    view = builder.view
+    return view.turn is not None and pool.spec.elastic_tier is None and not (view.unheard or builder.status.refusals)
 
 
 def _assign(builder: DecisionBuilder, provisioner: Provisioner, request: Request, fleet: FleetView) -> Assignment:

@@ -191,7 +191,7 @@ Next: rmctl why job/hello/primary/web
 def test_describe_and_why_suggest_the_same_commands(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.lists("jobs", a_crashing_job())
     steps = {rmctl(verb, "job/weather/primary/encode").out.partition("Next: ")[2] for verb in ("why", "describe")}
-    assert steps == {"rmctl logs weather/primary/encode --previous\n      rmctl restart bundle/weather\n"}
+    assert steps == {"rmctl logs weather/primary/encode --previous\n      rmctl restart weather/primary/encode\n"}
 
 
 def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: Rmctl) -> None:

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import func, select
 
 from rmctl.api.agents.reports import SlotUpdate
-from rmctl.controllers.fleet import restart_audit
+from rmctl.controllers.fleet import drains, restart_audit
 from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.planning.bundle_change import fleet_after
@@ -117,6 +117,7 @@ def test_why_points_to_the_dependency_that_an_array_is_waiting_for(fleet: ArrayF
     report = fleet.why(ARRAY)
     assert report.steps == ("rmctl why job/lab/primary/prepare",)
     assert {section.id for section in report.sections} & {"after", "planned", "refused-nodes"} == {"after"}
+    assert report.sections[0].rows[1] == ("prepare", "completed", "not met")
     fleet.hold_tasks()
     fleet.exit("job/lab/primary/prepare", 0)
     assert fleet.why(ARRAY).steps == ("rmctl tasks lab/primary/sweep",)
@@ -494,3 +495,10 @@ def test_a_slot_is_placed_without_checking_each_node_that_has_one(
     empty.hold_tasks()
     empty.submit(32)
     assert (len(empty.slot_nodes()), len(checked) <= 32) == (32, True)
+
+
+def test_a_finished_drain_suggests_uncordoning_only_while_the_node_is_cordoned(fleet: ArrayFleet) -> None:
+    fleet.write(lambda tx: drains.request(tx, "a", {}))
+    assert fleet.why("drain/a").steps == ("rmctl uncordon a",)
+    fleet.write(lambda tx: drains.reopen(tx, "a", "rebooted"))
+    assert fleet.why("drain/a").steps == ("rmctl describe node/a",)

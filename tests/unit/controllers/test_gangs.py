@@ -66,7 +66,7 @@ def running(fleet: ElasticFleet, **fields: Any) -> list[str]:
 
 def test_a_gang_with_more_members_than_nodes_says_that_each_needs_its_own(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/g", a_gang(count=4, separateFrom=["train"]))
-    assert "its gang of 4 needs 4 separate nodes, and does not fit: 3 of 4 members fit" in fleet.condition(LEADER)[1]
+    assert fleet.condition(LEADER)[1].endswith("its gang of 4 needs 4 separate nodes, and pool local has only 3")
 
 
 @pytest.mark.parametrize(("count", "never"), [(3, False), (4, True)])

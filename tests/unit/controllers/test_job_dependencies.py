@@ -272,12 +272,23 @@ def test_a_malformed_after_is_rejected(fields: dict[str, Any], error: str) -> No
     assert list(map(str, raised.value.errors)) == [f"spec.jobs[0].after: {error}"]
 
 
-def test_why_says_that_a_job_is_waiting_for_its_turn_in_a_rollout(fleet: ElasticFleet) -> None:
+def test_why_and_describe_say_that_a_job_is_waiting_for_its_turn_in_a_rollout(fleet: ElasticFleet) -> None:
     for program in ("old", "new"):
         web = a_job_entry("web", count=2, command=[program], requirements={"requiredCapacity": 0.1})
         fleet.apply("bundle/site", a_bundle(web, update={"canary": 1}))
-    is_held = {
-        job.spec.command[0]: any(section.id == "held" for section in fleet.why_of(job).sections)
-        for job in fleet.list("job")
-    }
-    assert is_held == {"new": False, "old": True}
+    for job in fleet.list("job"):
+        report = fleet.why_of(job)
+        is_held = [any(section.id == "held" for section in part) for part in (report.sections, report.details)]
+        assert is_held == [job.spec.command == ("old",)] * 2
+    assert {job.spec.command for job in fleet.list("job")} == {("old",), ("new",)}
+
+
+def test_why_suggests_a_restart_that_does_not_rerun_a_completed_dependency(fleet: ElasticFleet) -> None:
+    needs = {"requiredCapacity": 0.1, "onRuntimeFailure": "drop"}
+    first = a_job_entry("first", runToCompletion=True, requirements=needs)
+    second = a_job_entry("second", runToCompletion=True, requirements=needs, after={"first": "completed"})
+    fleet.apply("bundle/pipe", a_bundle(first, second))
+    fleet.exit("job/pipe/primary/first", 0)
+    fleet.exit("job/pipe/primary/second", 1)
+    suggested = {fleet.why(name).steps[-1] for name in ("bundle/pipe", "job/pipe/primary/second")}
+    assert suggested == {"rmctl restart bundle/pipe --failed"}

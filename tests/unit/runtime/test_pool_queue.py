@@ -541,3 +541,16 @@ def test_a_limited_token_sees_only_its_own_projects_share(pool, fleet):
     fleet.advance(1)
     visible = redact(to_wire(fleet.get("pool/local")), Caller("ana", "operator", frozenset({"b"})))
     assert [project["name"] for project in visible["status"]["queue"]["projects"]] == ["b"]
+
+
+def test_a_job_that_never_fits_says_so_while_the_pool_is_busy(pool):
+    stage = pool({})
+    for name, gpus in (("running", 4), ("queued", 4), ("blue/never", 5)):
+        stage.submit(name, gpus)
+    never = "it would not fit even if the pool were empty"
+    assert [never in stage.fleet.why_of(stage.job(name)).sentence for name in ("queued", "blue/never")] == [False, True]
+
+
+def test_why_of_a_pool_suggests_a_command_in_the_pending_jobs_project(pool, fleet):
+    pool({}).submit("blue/never", 5)
+    assert fleet.why("pool/local").steps == ("rmctl -n blue why job/never/primary/j",)
