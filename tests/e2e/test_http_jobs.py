@@ -173,7 +173,7 @@ def test_a_no_op_apply_of_a_broken_bundle_suggests_a_restart(served):
 
     served.store.write(break_it)
     item = served.apply(a_document()).json()["items"][0]
-    assert (item["outcome"], item["hint"]) == ("unchanged", "rmctl restart bundle/ch-1")
+    assert (item["outcome"], item["hint"]) == ("unchanged", "rmctl restart bundle/ch-1 --failed")
 
 
 @pytest.mark.req("T12", "B93")

@@ -21,7 +21,7 @@ from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
-from rmctl.api.http.presenters.report import Link, Report, Row, Section
+from rmctl.api.http.presenters.report import Advice, Link, Report, Row, Section
 from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
@@ -254,7 +254,11 @@ def _report_section(section: Section, project: str) -> ReportSection:
 
 
 def _cell(text: str, project: str) -> Cell:
-    return Cell(str(text), page_url(*text.ref)) if isinstance(text, Link) else Cell(scoped(str(text), project), "")
+    if isinstance(text, Link):
+        return Cell(str(text), page_url(*text.ref))
+    if isinstance(text, Advice):
+        return Cell(str(Advice(text.text, scoped(text.command, project))), "")
+    return Cell(scoped(text, project), "")
 
 
 def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:

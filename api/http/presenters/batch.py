@@ -44,11 +44,8 @@ def _dependency_row(job: Job, dependency: Dependency) -> tuple[str, ...]:
     if job.status.dependencies_met and not awaits_dependencies(job) and not is_awaited_again:
         return dependency.name, dependency.goal, "met"
     name = dependency.name if dependency.state == "missing" else Link(dependency.subject, dependency.name)
-    return (
-        name,
-        dependency.goal,
-        dependency.obstacle or ("not met" if dependency.state == "waiting" else dependency.state),
-    )
+    state = "not met" if dependency.state == "waiting" else dependency.state
+    return name, dependency.goal, dependency.obstacle or state
 
 
 def _awaits_replica(job: Job) -> bool:
