@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
-from rmctl.cli.client.http import UnixConnection
+from rmctl.cli.client.http import RESPONSE_TIMEOUT_SECONDS, UnixConnection
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.store_digest import VOLATILE_TABLES, tables
@@ -60,6 +60,8 @@ def wire(fleet: Fleet, method: str, path: str, data: bytes, media: str = "applic
     """Send one request with exactly these bytes as its body."""
     connection: HTTPConnection = UnixConnection(f"{fleet.directory}/rmctl.sock")
     try:
+        connection.connect()
+        connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)  # it would otherwise keep the short connect timeout
         connection.request(method, path, data, {"Content-Type": media})
         response = connection.getresponse()
         return Response(response.status, json.loads(response.read()))
