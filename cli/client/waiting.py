@@ -28,7 +28,7 @@ from rmctl.cli.views.wire import (
     title,
 )
 from rmctl.resources.durations import format_duration
-from rmctl.resources.records.messages import ask_administrator
+from rmctl.resources.records.messages import ask_administrator, scoped
 
 DEFAULT_TIMEOUT = "10m"
 BLOCKING_REASONS = (
@@ -204,11 +204,13 @@ class WaitTracker:
     def _raise_if_stalled(self, document: Document) -> None:
         stall = stalled_condition(document)
         if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
-            message = self._scope(stall.get("message", ""), namespace(document))
-            text = f"{title(document)} is stalled ({stall.get('reason')}): {message}"
-            raise Stalled(text.rstrip(": "), hint=f"rmctl why {title(document)}")
-        if self.goal == COMPLETED and is_in_broken_bundle(document):
-            raise Stalled(f"{title(document)} {ready(document).message}", hint=f"rmctl why {title(document)}")
+            problem = f"is stalled ({stall.get('reason')}): {stall.get('message', '')}".rstrip(": ")
+        elif self.goal == COMPLETED and is_in_broken_bundle(document):
+            problem = ready(document).message
+        else:
+            return
+        subject, project = title(document), namespace(document)
+        raise Stalled(self._scope(f"{subject} {problem}", project), hint=scoped(f"rmctl why {subject}", project))
 
     def timeout_error(self, seconds: float) -> CliError:
         """Build the timeout error, which describes the first pending target, and a job that is holding it up."""
@@ -221,8 +223,9 @@ class WaitTracker:
             if key == (BUNDLE.name, namespace(job), spec(job).get("bundle")) and ready(job).message:
                 cause += f"; {title(job)} {ready(job).message}"
                 break
-        hint = f"rmctl why {target}" if key in self.latest else ""
-        return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", hint=hint)
+        message, project = f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", key[1]
+        hint = scoped(f"rmctl why {target}", project) if key in self.latest else ""
+        return TimedOut(self._scope(message, project), hint=hint)
 
 
 def _empty_pool_hint(job: Document, is_limited: bool) -> str:

@@ -9,7 +9,7 @@ from rmctl.api.http.presenters import batch, permits
 from rmctl.api.http.presenters.base import Findings, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import OUTPUT_LINES, JobPresenter, launch_sections, next_steps
 from rmctl.api.http.presenters.report import Fact, Link, Section, truncated
-from rmctl.controllers.messages import counted
+from rmctl.controllers.messages import counted, retry_command
 from rmctl.controllers.task_ledger import retry_limit
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
@@ -89,11 +89,11 @@ class ArrayPresenter(JobPresenter):
     def _next_steps(self, tx: Tx, failed: list[TaskRow]) -> tuple[str, ...]:
         job, name = self.resource, job_display_name(self.resource.name)
         if failed and self.ready.reason in ("Running", "Dropped", "Broken"):
-            return (f"rmctl logs {name} --task {failed[0].task}", f"rmctl restart {name} --failed")
+            return (f"rmctl logs {name} --task {failed[0].task}", retry_command(job))
         if self.ready.reason in ACTIVE_REASONS and job.spec.active:
             return (f"rmctl tasks {name}",)
         if self.ready.reason in ("NoProgram", "NoImage", "NotShared", "Dropped", "Broken"):
-            return (f"rmctl restart {name} --failed",)
+            return (retry_command(job),)
         return (f"rmctl start {name}",) if not job.spec.active else next_steps(tx, job)
 
 

@@ -10,6 +10,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -73,7 +74,7 @@ class DrainPresenter(Presenter[Drain]):
             return ("rmctl get nodes",)
         if node is not None and node.status.terminate is not None:
             return (f"rmctl why {node.ref}",)
-        has_ended = status.cancelled or (status.phase == "done" and not ledger.blocks(tx, name))
+        has_ended = status.cancelled or (status.phase == "done" and DRAINING not in ledger.blocks(tx, name))
         if has_ended and node is not None and not node.spec.cordoned:
             return (f"rmctl describe {node.ref}",)
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:

@@ -7,6 +7,13 @@ from typing import Any
 
 import pytest
 
+from rmctl.cli.client.kinds import JOB
+from rmctl.cli.client.targets import Target
+from rmctl.cli.client.waiting import READY, WaitTracker
+from rmctl.cli.client.watching import WatchChange
+from rmctl.cli.errors import Stalled
+from rmctl.cli.views.summary import summary_from_condition
+from rmctl.resources.records.messages import scoped
 from tests.support.cli_objects import a_condition, a_job, a_node, a_running_job
 from tests.support.cli_runs import CliResult, Rmctl, at_terminal
 from tests.support.fake_api import FakeApi, Request, Response, presented
@@ -143,6 +150,21 @@ def test_a_command_in_a_message_includes_the_resources_project(api: FakeApi, rmc
     printed = result.out + result.err
     assert "rmctl gave up; run `rmctl -n team-b restart bundle/hello --failed`" in printed
     assert "`rmctl restart" not in printed
+
+
+def test_a_failed_wait_suggests_commands_in_the_resources_project() -> None:
+    """A manifest can name a project other than the session's."""
+    message = "run `rmctl restart hello/web`"
+    job = a_job("hello/primary/web", ("False", "Dropped", message))
+    job["metadata"]["namespace"] = "team-b"
+    tracker = WaitTracker([Target(JOB, "hello.primary.web", "team-b")], READY, "default", scope=scoped)
+    tracker.observe(WatchChange("LISTED", "job", summary_from_condition(job)))
+    job["status"]["conditions"].append(a_condition("Stalled", "True", "Dropped", message))
+    with pytest.raises(Stalled) as stalled:
+        tracker.observe(WatchChange("MODIFIED", "job", summary_from_condition(job)))
+    for error in (stalled.value, tracker.timeout_error(1)):
+        assert error.message.endswith("run `rmctl -n team-b restart hello/web`")
+        assert error.hint == "rmctl -n team-b why job/hello/primary/web"
 
 
 def test_a_report_keeps_program_output_and_other_projects_commands_as_they_are(api: FakeApi, rmctl: Rmctl) -> None:

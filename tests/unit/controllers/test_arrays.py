@@ -502,3 +502,5 @@ def test_a_finished_drain_suggests_uncordoning_only_while_the_node_is_cordoned(f
     assert fleet.why("drain/a").steps == ("rmctl uncordon a",)
     fleet.write(lambda tx: drains.reopen(tx, "a", "rebooted"))
     assert fleet.why("drain/a").steps == ("rmctl describe node/a",)
+    fleet.write(lambda tx: ledger.block(tx, "a", "unreachable", "restart"))  # uncordoning would not lift this
+    assert fleet.why("drain/a").steps == ("rmctl describe node/a",)
