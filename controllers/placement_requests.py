@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from rmctl.controllers.cloud.instance_description import GPU, planned_shape
+from rmctl.controllers.cloud.instance_types import is_declared
+from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.instance_description import GPU, planned_shape
-from rmctl.controllers.instance_types import is_declared
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import (
     BATCH,
     CONTAINER,

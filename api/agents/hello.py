@@ -12,8 +12,8 @@ from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated,
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import is_deleted
+from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import restart_audit
-from rmctl.controllers.instance_description import permission_labels
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from rmctl.api.agents.messages import Hello
-from rmctl.controllers.machine_effects import LAUNCH_KEY
+from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY
 from rmctl.resources.names import Ref
 from rmctl.store import nodes, resources
 from rmctl.store.auth import node_credentials

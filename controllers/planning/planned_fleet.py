@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Contender
 from rmctl.controllers.fleet.view import node_of
-from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, NodeView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool

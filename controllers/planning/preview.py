@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from rmctl.controllers.cloud.launch_limits import unbounded_array_tiers
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import ExpectedJob, needs_new_instance
 from rmctl.controllers.fleet.backlog import is_unschedulable
@@ -13,7 +15,6 @@ from rmctl.controllers.kinds.bundle.status import has_failed
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.launch_limits import unbounded_array_tiers
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.planning import array_preview
@@ -32,7 +33,6 @@ from rmctl.controllers.planning.queue_position import describe_holds, describe_p
 from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.provisioner import Assignment, Provisioner
-from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
 from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.suggestions import Suggestion, would_fit

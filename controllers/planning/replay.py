@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.current_catalogs import replayed_catalogs
 from rmctl.controllers.fleet.view import Fleet, claim_of, node_devices_of, service_of, spare_of
 from rmctl.controllers.kinds.job.placer import RECORDED_FIELDS, placement_request
@@ -14,7 +15,6 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import changes
 from rmctl.controllers.provisioner import with_closed_tiers
-from rmctl.controllers.supply import Supply
 from rmctl.placement import Amounts, Claim, FleetView, NodeView, in_order, plan
 from rmctl.placement.explain.trace import Summary, summary
 from rmctl.placement.services import Service

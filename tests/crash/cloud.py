@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from rmctl.controllers.machine_requests import CloudInstance, MachineRequest
+from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, has_tags
 from rmctl.resources.canonical_json import Document, canonical
 from tests.simulation.scheduler import Scheduler

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from rmctl.cli.server.clouds import catalog_sources
-from rmctl.controllers.catalog_report import problems_of
-from rmctl.controllers.instance_types import obstacle_of, shapes_of
+from rmctl.controllers.cloud.catalog_report import problems_of
+from rmctl.controllers.cloud.instance_types import obstacle_of, shapes_of
 from rmctl.controllers.providers.machines.catalog_lookup import look_up, merge
 from rmctl.resources.kinds.pool import GpuShape, InstanceShape, Tier
 from rmctl.resources.tier_catalog import Offering, TierCatalog, query_of

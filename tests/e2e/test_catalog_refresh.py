@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.cli.server.clouds import catalog_sources
-from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import replay

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from rmctl.api.http.presenters.report import Report, Row
+from rmctl.controllers.cloud.provider_requests import terminate_effect
 from rmctl.controllers.fleet import drains, interruptions
-from rmctl.controllers.machine_requests import terminate_effect
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, TIER_TAG
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.instants import rfc3339

@@ -6,7 +6,7 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from rmctl.controllers.machine_requests import terminate_effect
+from rmctl.controllers.cloud.provider_requests import terminate_effect
 from rmctl.controllers.providers.machines.aws_catalog import STOCK_PARAMETERS, AwsCatalog
 from rmctl.controllers.providers.machines.catalog_lookup import look_up
 from rmctl.controllers.providers.machines.cloud import CallFailed

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.machine_requests import MachineRequest, client_token
+from rmctl.controllers.cloud.provider_requests import MachineRequest, client_token
 from rmctl.controllers.providers.machines.cloud import CallFailed, tags_of
 from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.validation import parse

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, MachineRequest, terminate_effect
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, MachineRequest, terminate_effect
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import tags_of
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS

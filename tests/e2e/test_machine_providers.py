@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.machine_requests import terminate_effect
+from rmctl.controllers.cloud.provider_requests import terminate_effect
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.records.effect import Effect

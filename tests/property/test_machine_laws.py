@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from rmctl.controllers.machine_requests import MachineRequest, launch_effect
+from rmctl.controllers.cloud.provider_requests import MachineRequest, launch_effect
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, EffectRecord

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from threading import RLock
 from typing import Any, Literal
 
-from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, FailureKind, has_tags
 from rmctl.store.environment import Environment
 from tests.simulation.hardware import SUBNET_ZONES, zones_of

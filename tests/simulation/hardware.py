@@ -12,8 +12,8 @@ import typer
 
 from rmctl.cli.agent_options import parse_label
 from rmctl.cli.commands.agent import agent
-from rmctl.controllers.boot_script import ENGINE, INSTALL
-from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.cloud.boot_script import ENGINE, INSTALL
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.pool import Tier

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.kinds.node.machine import is_managed
-from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.placement import CONTAINER, capability_labels, driver_label
 from rmctl.resources import conditions

@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.kinds.node.machine import is_managed
-from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.resources import conditions
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlencode, urlsplit
 from xml.etree import ElementTree as ET
 
-from rmctl.controllers.machine_requests import MachineRequest, RejectionCode
+from rmctl.controllers.cloud.provider_requests import MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.store.environment import Environment
 from tests.simulation.cloud import CloudWorld, LaunchCall, SimInstance

@@ -12,9 +12,9 @@ from typing import Any
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN, MachineRequest, launch_effect
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.machine_requests import JOIN_TOKEN, MachineRequest, launch_effect
 from rmctl.controllers.providers.machines.aws import Aws
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.api.http.presenters.report import Link, Row, Section, truncated
-from rmctl.controllers.instance_description import description_of
-from rmctl.controllers.machine_effects import CONSOLE_EVENT
+from rmctl.controllers.cloud.effect_keys import CONSOLE_EVENT
+from rmctl.controllers.cloud.instance_description import description_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job

@@ -9,7 +9,7 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, 
 from rmctl.api.http.presenters.interruption import cause_row
 from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.api.http.services import DrainPlanner
-from rmctl.controllers.machine_effects import last_termination
+from rmctl.controllers.cloud.effect_keys import last_termination
 from rmctl.controllers.messages import counted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import DrainSpec

@@ -18,7 +18,7 @@ from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, pre
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
-from rmctl.controllers.catalog_report import catalog_status
+from rmctl.controllers.cloud.catalog_report import catalog_status
 from rmctl.controllers.current_catalogs import Catalogs, use_in_draft
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.cloud.launch_limits import image_refusals
 from rmctl.controllers.fleet.view import node_of
-from rmctl.controllers.launch_limits import image_refusals
 from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.provisioner import Provisioner

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from rmctl.controllers.cloud.provider_requests import TERMINATE
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
-from rmctl.controllers.machine_requests import TERMINATE
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.provisioner import Provisioner
-from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from rmctl.controllers import current_catalogs
+from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.turn import TooLarge
 from rmctl.controllers.kinds.job import colocation, holders, instances, launches, messages, queueing, replica, running
@@ -24,7 +25,6 @@ from rmctl.controllers.kinds.job.placer import (
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
-from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.messages import counted, missing_pool, starting_over
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.placement import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from rmctl.controllers import placement_requests
-from rmctl.controllers.instance_description import GPU
+from rmctl.controllers.cloud.instance_description import GPU
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals

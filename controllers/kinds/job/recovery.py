@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from rmctl.controllers.cloud.launch_limits import image_refusals
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
-from rmctl.controllers.launch_limits import image_refusals
 from rmctl.controllers.messages import refused_start
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from rmctl.controllers.cloud.launch_limits import machine_image
+from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.dependencies import (
     Dependency,
     is_address_used_elsewhere,
@@ -14,13 +16,11 @@ from rmctl.controllers.dependencies import (
 from rmctl.controllers.disruption import Budget, is_serving
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
-from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.rollout_jobs import latest_restart
-from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from rmctl.controllers.instance_description import place_of
+from rmctl.controllers.cloud.instance_description import place_of
+from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.kinds.node.machine import shape_of
-from rmctl.controllers.machine_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
-from rmctl.controllers.supply import Supply
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier

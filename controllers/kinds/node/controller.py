@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers import retained_volumes
+from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, ZONE_ANNOTATION
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.changes import Avoid, RequireVacant
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import (
@@ -23,8 +25,6 @@ from rmctl.controllers.kinds.node.launch import Launch
 from rmctl.controllers.kinds.node.lifecycle import Liveness
 from rmctl.controllers.kinds.node.view import NodeView, observe
 from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
-from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts

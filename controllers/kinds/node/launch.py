@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rmctl.controllers.instance_description import description_of, launch_request
+from rmctl.controllers.cloud.effect_keys import END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
+from rmctl.controllers.cloud.instance_description import description_of, launch_request
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, REJECTION_CODES, launch_effect
+from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.kinds.node import backoff
 from rmctl.controllers.kinds.node.backoff import LaunchFailure
 from rmctl.controllers.kinds.node.machine import tier_of, trouble_of
-from rmctl.controllers.machine_effects import END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, REJECTION_CODES, launch_effect
-from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339

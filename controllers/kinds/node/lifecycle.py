@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.node_loss import Silence, is_machine_ending
 from rmctl.resources.conditions import Condition, condition, find

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from rmctl.controllers.instance_description import description_of
-from rmctl.controllers.machine_effects import LAUNCH_KEY, last_termination
+from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
+from rmctl.controllers.cloud.instance_description import description_of
 from rmctl.resources.kinds.node import MachineStatus, Node, Trouble
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.records.effect import EffectRecord

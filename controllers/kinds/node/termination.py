@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.cloud.effect_keys import last_termination, termination_number
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.controllers.fleet.changes import RequestDrain
 from rmctl.controllers.kinds.node.machine import Effects, is_managed, tier_of
-from rmctl.controllers.machine_effects import last_termination, termination_number
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node, NoSchedule, Terminate

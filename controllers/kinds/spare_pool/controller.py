@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.changes import AddNode, RequestDrain, RequireUnconsumed, TagSpare
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
@@ -15,7 +16,6 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.supply import Supply
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node

@@ -1,6 +1,6 @@
 """Cloud instances, which are launched at most once per effect, rediscovered by their tags, and terminated.
 
-The node controller manages instances only through the effects in `controllers/machine_requests.py`:
+The node controller manages instances only through the effects in `controllers/cloud/provider_requests.py`:
 
 1. A reconcile records `launch_effect("aws", 1, request)` with key `run/1`, owned by the node. The same commit stores
    the join token's hash. The driver sends the launch request, and resends the same bytes until it gets a response.

@@ -16,14 +16,14 @@ from typing import Any, Literal
 
 import structlog
 
-from rmctl.controllers.machine_effects import LAUNCH_KEY, last_termination
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, CloudInstance, MachineRequest, launch_effect
+from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, CloudInstance, MachineRequest, launch_effect
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, lacks_zone, record_end, record_zone
 from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.controllers.supply import Supply
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.pool import InstanceShape, Pool
 from rmctl.resources.names import Ref

@@ -18,7 +18,7 @@ from botocore.credentials import InstanceMetadataProvider
 from botocore.parsers import ResponseParserError
 from botocore.utils import InstanceMetadataFetcher
 
-from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rmctl.controllers.machine_effects import (
+from rmctl.controllers.cloud.effect_keys import (
     CONSOLE_EVENT,
     END_CODE_ANNOTATION,
     END_MESSAGE_ANNOTATION,
     LAUNCH_KEY,
     ZONE_ANNOTATION,
 )
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, CloudInstance
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, CloudInstance
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter

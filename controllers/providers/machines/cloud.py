@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, Protocol
 
-from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.resources.kinds.pool import TAG_PREFIX
 
 FLEET_TAG, EFFECT_TAG = f"{TAG_PREFIX}fleet", f"{TAG_PREFIX}effect"

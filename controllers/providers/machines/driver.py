@@ -9,8 +9,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from types import MappingProxyType
 
-from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.machine_requests import (
+from rmctl.controllers.cloud.provider_requests import (
     JOIN_TOKEN,
     RUN,
     TERMINATE,
@@ -19,6 +18,7 @@ from rmctl.controllers.machine_requests import (
     RejectionCode,
     client_token,
 )
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.providers.machines.cloud import ANY, EFFECT_TAG, FLEET_TAG, CallFailed, Cloud, tags_of
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay

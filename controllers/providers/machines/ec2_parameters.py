@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.kinds.pool import RootVolume
 

@@ -16,7 +16,7 @@ from oci import exceptions
 from oci.core import ComputeClient, models
 from oci.work_requests import WorkRequestClient
 
-from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.providers.machines.cloud import CallFailed
 
 AMBIGUOUS = frozenset({"INVALID", "NOT_FOUND", "QUOTA", "NOT_OFFERED"})

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.boot_script import boot_script
-from rmctl.controllers.machine_requests import JOIN_TOKEN
+from rmctl.controllers.cloud.boot_script import boot_script
+from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
 from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES, RESERVED_BYTES
 from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.kinds.tier_rules import tier_findings

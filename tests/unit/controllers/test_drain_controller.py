@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.cloud.supply import NO_SUPPLY
 from rmctl.controllers.kinds.drain.controller import DrainController, DrainState, next_phase
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
@@ -14,7 +15,6 @@ from rmctl.controllers.kinds.drain.view import DrainView
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
-from rmctl.controllers.supply import NO_SUPPLY
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.instants import instant

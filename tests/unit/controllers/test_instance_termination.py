@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.changes import Block, RequestDrain, RequireVacant
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.view import NodeView
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.node_loss import mass_failure
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions

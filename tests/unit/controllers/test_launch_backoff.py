@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.kinds.node import backoff, launch
 from rmctl.controllers.kinds.node.backoff import LaunchFailure
-from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.node import MachineStatus, Node, NodeStatus
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.effect import EffectRecord

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.instance_description import launch_request
-from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.cloud.instance_description import launch_request
+from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.resources.kinds.node import InstanceDescription
 from rmctl.resources.kinds.pool import LaunchTemplate
 from tests.unit.controllers.test_instance_provisioning import a_machine

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.machine_requests import REJECTION_CODES, MachineRequest, client_token, launch_effect
+from rmctl.controllers.cloud.provider_requests import REJECTION_CODES, MachineRequest, client_token, launch_effect
 
 REQUEST = MachineRequest(
     node="m1", pool="local", tier="cloud", region="eu-central-1", instance_type="m5.large", image="ami-1"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.instance_description import agent_flags
+from rmctl.controllers.cloud.instance_description import agent_flags
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import NOT_ALLOWED, Rejected
 from tests.support.builders import a_bundle, a_job_entry, a_pool

@@ -10,8 +10,8 @@ import pytest
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.detail import detail
 from rmctl.api.http.presenters.report import Section
+from rmctl.controllers.cloud.provider_requests import MachineRequest, launch_effect
 from rmctl.controllers.fleet.status_index import StatusIndex
-from rmctl.controllers.machine_requests import MachineRequest, launch_effect
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import MachineStatus

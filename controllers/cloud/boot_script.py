@@ -10,7 +10,7 @@ import re
 import shlex
 from collections.abc import Sequence
 
-from rmctl.controllers.machine_requests import JOIN_TOKEN
+from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
 from rmctl.resources.kinds.pool import Machine
 
 # cloud-init copies a script's output to the console. `set -x` would put the join token there.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from rmctl.controllers.instance_types import empty_patterns, is_declared, shapes_of
+from rmctl.controllers.cloud.instance_types import empty_patterns, is_declared, shapes_of
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds

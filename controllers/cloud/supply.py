@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from rmctl.controllers.instance_types import obstacle_of, shapes_of
+from rmctl.controllers.cloud.instance_types import obstacle_of, shapes_of
 from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, Tier
 from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.tier_catalog import TierCatalog

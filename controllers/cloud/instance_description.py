@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from rmctl.controllers.boot_script import boot_script
-from rmctl.controllers.machine_requests import MachineRequest
-from rmctl.controllers.supply import NO_CATALOG, NO_SUPPLY
+from rmctl.controllers.cloud.boot_script import boot_script
+from rmctl.controllers.cloud.provider_requests import MachineRequest
+from rmctl.controllers.cloud.supply import NO_CATALOG, NO_SUPPLY
 from rmctl.placement import (
     BATCH,
     CONTAINER,

@@ -5,9 +5,9 @@ Provider failures never count here. They trigger a backoff for all jobs, through
 
 from __future__ import annotations
 
-from rmctl.controllers.instance_description import describe
+from rmctl.controllers.cloud.instance_description import describe
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.messages import counted, retry_command
-from rmctl.controllers.supply import Supply
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal

@@ -1,0 +1,1 @@
+"""What elastic tiers can launch: instance types, supply, launch limits, requests and boot scripts."""
