@@ -9,13 +9,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
-from rmctl.controllers.array_rules import change_errors
 from rmctl.controllers.dependency_rules import check_dependencies
-from rmctl.controllers.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.secret_rules import secret_reference_problems
-from rmctl.controllers.service_jobs import expand_service, in_service, template_name
+from rmctl.controllers.workloads.array_fields import change_errors
+from rmctl.controllers.workloads.expansion import ExpectedJob, expand, template_names
+from rmctl.controllers.workloads.service_jobs import expand_service, in_service, template_name
 from rmctl.placement.devices.matching import MAX_ASKS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration

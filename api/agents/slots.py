@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.providers.slot_commands import instances_of, slot_number
-from rmctl.controllers.task_ledger import TaskLedger
+from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput

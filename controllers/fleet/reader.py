@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from rmctl.controllers.current_catalogs import current_catalogs
-from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.fleet import slot_order
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.queue_totals import queue_status
@@ -14,6 +13,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.expansion import BUNDLE_LABEL
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job

@@ -5,15 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, JOBS_FINALIZER, ExpectedJob
 from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.image_pins import pin_service, with_digest
 from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.placement_requests import request_for
-from rmctl.controllers.rollout import Member, Version, next_batch
-from rmctl.controllers.rollout_jobs import (
+from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
+from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
+from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.expansion import (
+    BUNDLE_LABEL,
+    INSTANCE_FINALIZER,
+    JOB_LABEL,
+    JOBS_FINALIZER,
+    ExpectedJob,
+)
+from rmctl.controllers.workloads.image_pins import pin_service, with_digest
+from rmctl.controllers.workloads.rollout import Member, Version, next_batch
+from rmctl.controllers.workloads.rollout_inputs import (
     describe_halt,
     describe_wait,
     latest_restart,
@@ -21,11 +30,8 @@ from rmctl.controllers.rollout_jobs import (
     policy_of,
     rollout_events,
 )
-from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
-from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
-from rmctl.controllers.service_jobs import document_on, expand_service, is_present, selects, template_name
-from rmctl.controllers.template_rollouts import templates_to_enqueue
-from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
+from rmctl.controllers.workloads.service_jobs import document_on, expand_service, is_present, selects, template_name
+from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import fingerprint

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.expansion import TEMPLATE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.template_rollouts import stage_of
+from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
+from rmctl.controllers.workloads.template_progress import stage_of
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Bundle

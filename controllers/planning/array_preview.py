@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import needs_new_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
 from rmctl.controllers.kinds.job.array.placing import further_slot_request
@@ -13,6 +12,7 @@ from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.workloads.expansion import needs_new_instance
 from rmctl.placement import Request, claim_for
 from rmctl.placement.usage import demand_of
 from rmctl.resources.kinds.job import Job, JobSpec

@@ -5,16 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from rmctl.controllers.disruption import Budget, Proceed, Request, Urgency, Wait, explain, is_same_group, may_disrupt
-from rmctl.controllers.expansion import ExpectedJob, expand, needs_new_instance, restarts, template_names
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.jobs import desired_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
-from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
+from rmctl.controllers.workloads.disruption import (
+    Budget,
+    Proceed,
+    Request,
+    Urgency,
+    Wait,
+    explain,
+    is_same_group,
+    may_disrupt,
+)
+from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, restarts, template_names
+from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rmctl.controllers.dependencies import awaits_dependencies, is_address_used_elsewhere
-from rmctl.controllers.expansion import ExpectedJob
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.holders import find_awaited, is_restarting
 from rmctl.controllers.planning.bundle_change import BundleChange
+from rmctl.controllers.workloads.dependencies import awaits_dependencies, is_address_used_elsewhere
+from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
-from rmctl.controllers import disruption
-from rmctl.controllers.disruption import Urgency
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.drain import report
@@ -14,6 +12,8 @@ from rmctl.controllers.kinds.drain.jobs import ObservedJob, name_of
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
 from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
 from rmctl.controllers.kinds.drain.view import observe_jobs, read_placement_inputs
+from rmctl.controllers.workloads import disruption
+from rmctl.controllers.workloads.disruption import Urgency
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339

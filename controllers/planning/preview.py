@@ -6,8 +6,6 @@ from dataclasses import dataclass, replace
 
 from rmctl.controllers.cloud.launch_limits import unbounded_array_tiers
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import ExpectedJob, needs_new_instance
 from rmctl.controllers.fleet.backlog import is_unschedulable
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
@@ -33,6 +31,8 @@ from rmctl.controllers.planning.queue_position import describe_holds, describe_p
 from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.provisioner import Assignment, Provisioner
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.expansion import ExpectedJob, needs_new_instance
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
 from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.suggestions import Suggestion, would_fit

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node_service import VERSION_LABEL, NodeServiceController, version_of
@@ -13,7 +12,8 @@ from rmctl.controllers.planning.bundle_change import keeps_running
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.service_jobs import document_on, expand_service
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.service_jobs import document_on, expand_service
 from rmctl.placement import Placed, claim_for, plan
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on

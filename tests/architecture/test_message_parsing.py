@@ -24,7 +24,7 @@ SUSPECT = re.compile(
 EXCEPTIONS = {
     "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the messages",
     "resources/deletion.py: clause": "drops the prefix that it shares with the controllers",
-    "controllers/service_jobs.py: in_service": "renames a field path, regardless of the surrounding text",
+    "controllers/workloads/service_jobs.py: in_service": "renames a field path, regardless of the surrounding text",
     "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/resources/node_output.py: read": "this detail is a document",

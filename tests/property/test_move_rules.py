@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rmctl.controllers.move_rules import MoveState, commands_for, is_committed, next_phase
+from rmctl.controllers.workloads.move_phases import MoveState, commands_for, is_committed, next_phase
 
 FINAL_PHASES = ("done", "aborted", "lost")
 STRATEGIES = ("stopThenStart", "overlap", "handover")

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.bundle.view import BundleView, Domain, Peers
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus

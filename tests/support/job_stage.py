@@ -6,8 +6,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.disruption import Budget
-from rmctl.controllers.expansion import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.controllers.fleet.changes import FreeSlot, Release, Reserve, TakeSlot
 from rmctl.controllers.fleet.view import claim_of, node_devices_of, node_of
 from rmctl.controllers.kinds.job.controller import JobController
@@ -16,6 +14,8 @@ from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.workloads.disruption import Budget
+from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document

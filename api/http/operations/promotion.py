@@ -10,8 +10,8 @@ from rmctl.api.http import audit, messages
 from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
-from rmctl.controllers.rollout import promoted
-from rmctl.controllers.template_rollouts import templates_to_enqueue
+from rmctl.controllers.workloads.rollout import promoted
+from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService

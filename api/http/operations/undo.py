@@ -27,7 +27,7 @@ from rmctl.api.http.resources.volumes import warn_of_empty_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import ONE_SHOT_FIELDS, undone_fields
-from rmctl.controllers.expansion import template_names
+from rmctl.controllers.workloads.expansion import template_names
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.instants import rfc3339

@@ -12,7 +12,7 @@ from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presenters.drain import JOB_ORDER
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
-from rmctl.controllers.move_rules import is_committed
+from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain

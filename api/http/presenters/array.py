@@ -10,7 +10,7 @@ from rmctl.api.http.presenters.base import Findings, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import OUTPUT_LINES, JobPresenter, launch_sections, next_steps
 from rmctl.api.http.presenters.report import Fact, Link, Section, truncated
 from rmctl.controllers.messages import counted, retry_command
-from rmctl.controllers.task_ledger import retry_limit
+from rmctl.controllers.workloads.task_ledger import retry_limit
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_display_name

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.api.http.presenters.report import Fact, Link, Section
-from rmctl.controllers.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import display_ref, job_display_name

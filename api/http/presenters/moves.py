@@ -8,7 +8,7 @@ from rmctl.api.http.presenters.base import joined
 from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
 from rmctl.api.http.presenters.report import Link, Row, Section
-from rmctl.controllers.move_rules import is_committed
+from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption

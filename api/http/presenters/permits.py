@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
-from rmctl.controllers.disruption import Budget, Request, Wait, may_disrupt
+from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import display_ref, job_display_name

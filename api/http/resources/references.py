@@ -15,9 +15,9 @@ from rmctl.api.http.resources.volumes import (
     volumes_of_job,
 )
 from rmctl.controllers.admission import Lookups, expected_jobs
-from rmctl.controllers.expansion import interruptions, template_names
-from rmctl.controllers.peers import restarts_for_peers
-from rmctl.controllers.service_jobs import selects
+from rmctl.controllers.workloads.expansion import interruptions, template_names
+from rmctl.controllers.workloads.peers import restarts_for_peers
+from rmctl.controllers.workloads.service_jobs import selects
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job

@@ -11,7 +11,7 @@ from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Problem, conflict, forbidden, stale
 from rmctl.api.http.queries import Validation
 from rmctl.api.http.resources.field_ownership import manifest_path
-from rmctl.controllers.disruption import is_running_to_completion
+from rmctl.controllers.workloads.disruption import is_running_to_completion
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of

@@ -11,7 +11,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
 from rmctl.api.http.resources.references import References
 from rmctl.controllers.fleet import drains
-from rmctl.controllers.move_rules import has_had_turn, is_committed
+from rmctl.controllers.workloads.move_phases import has_had_turn, is_committed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain

@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import ExpectedJob
 from rmctl.controllers.kinds.bundle.view import Peers
-from rmctl.controllers.peers import is_listed_as_ready
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_references import READY, JobReference, Place, first_port, job_references, reference_of

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from rmctl.controllers.expansion import JOBS_FINALIZER, ExpectedJob
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
 from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, desired_document, held_document, texts_of
@@ -16,10 +14,12 @@ from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
-from rmctl.controllers.rollout_jobs import latest_restart, rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
-from rmctl.controllers.template_rollouts import templates_to_enqueue
+from rmctl.controllers.workloads.expansion import JOBS_FINALIZER, ExpectedJob
+from rmctl.controllers.workloads.image_pins import pin_bundle
+from rmctl.controllers.workloads.rollout_inputs import latest_restart, rollout_events
+from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import earliest, whole_milliseconds

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import INSTANCE_FINALIZER, ExpectedJob, expand
 from rmctl.controllers.runtime.decision import Apply, Delete
+from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, ExpectedJob, expand
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle

@@ -7,13 +7,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from rmctl.controllers.expansion import ExpectedJob
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
-from rmctl.controllers.members import PROBES
 from rmctl.controllers.messages import counted
-from rmctl.controllers.rollout import Batch, Member, Policy, Version, next_batch
-from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, is_exempt, member_of, policy_of, spec_version
+from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.members import PROBES
+from rmctl.controllers.workloads.rollout import Batch, Member, Policy, Version, next_batch
+from rmctl.controllers.workloads.rollout_inputs import (
+    describe_halt,
+    describe_wait,
+    is_exempt,
+    member_of,
+    policy_of,
+    spec_version,
+)
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.kinds.bundle import Bundle, Rollout

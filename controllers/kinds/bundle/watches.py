@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.dependencies import awaits_dependencies, entries_of
-from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.fleet.job_summary import summary_changed
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
+from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
+from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job

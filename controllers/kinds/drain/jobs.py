@@ -6,10 +6,10 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers.disruption import Budget, is_running_to_completion
-from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.move_rules import is_committed
 from rmctl.controllers.runtime.decision import Apply
+from rmctl.controllers.workloads.disruption import Budget, is_running_to_completion
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rmctl.controllers import disruption
-from rmctl.controllers.disruption import Proceed, Request, Urgency, Wait
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.messages import node_lost_command
-from rmctl.controllers.move_rules import has_had_turn
+from rmctl.controllers.workloads import disruption
+from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
+from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.provider_requests import TERMINATE
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.workloads.disruption import Budget
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.disruption import Request, Wait
 from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
-from rmctl.controllers.peers import after_backup, restarting_peers
+from rmctl.controllers.workloads.disruption import Request, Wait
+from rmctl.controllers.workloads.peers import after_backup, restarting_peers
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
 from rmctl.resources.records.event import Event

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.dependencies import (
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import NotStarted, Running
+from rmctl.controllers.kinds.job.recovery import mark_failed, without_verdict
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.workloads.dependencies import (
     Dependency,
     awaits_dependencies,
     entries_of,
@@ -10,11 +15,6 @@ from rmctl.controllers.dependencies import (
     list_dependents,
     progress_of,
 )
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import NotStarted, Running
-from rmctl.controllers.kinds.job.recovery import mark_failed, without_verdict
-from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from rmctl.controllers.disruption import Request, Urgency
 from rmctl.controllers.kinds.job import permits, replica
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.view import Sibling
+from rmctl.controllers.workloads.disruption import Request, Urgency
 from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.kinds.job import Move, MovePhase
 from rmctl.resources.names import Ref, job_display_name

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import may_have_started
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, restart_limit
 from rmctl.controllers.messages import counted
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.cron import latest_time, next_time

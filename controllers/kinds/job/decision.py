@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
@@ -13,6 +12,7 @@ from rmctl.controllers.kinds.job.recovery import after_clock_change, recent_rest
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.conditions import Condition, complete_condition, condition
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.kinds.job import instances, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
-from rmctl.controllers.peers import is_listed_as_ready
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop

@@ -7,12 +7,12 @@ once every member has joined it (see gang_placement.py), and the processes start
 
 from __future__ import annotations
 
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import effects, exits, instances, launches, messages, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
 from rmctl.controllers.kinds.job.placer import with_placement
 from rmctl.controllers.kinds.job.recovery import mark_failed, recent_restarts, restart_limit, without_verdict
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict

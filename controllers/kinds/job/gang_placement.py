@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import gang, instances, launches, placement, queueing, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
@@ -15,6 +14,7 @@ from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.provisioner import GangAssignment, Provisioner
+from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.nomination import fits_when_empty

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.disruption import Request, Urgency
 from rmctl.controllers.kinds.job import exits, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, StartSent, StartUnknown, may_have_started
+from rmctl.controllers.workloads.disruption import Request, Urgency
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 

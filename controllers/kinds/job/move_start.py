@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.disruption import Request, Urgency, Wait, explain, move_request
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import colocation, exits, instances, launches, move_steps, permits, queueing
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
@@ -11,6 +9,8 @@ from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.provisioner import Assignment, Provisioner
+from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, explain, move_request
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import FleetView, plan
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, describe_plan, summary

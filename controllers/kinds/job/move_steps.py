@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import exits, replica
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.move_rules import has_had_turn
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines

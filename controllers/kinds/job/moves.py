@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rmctl.controllers import move_rules
-from rmctl.controllers.disruption import Wait, explain
 from rmctl.controllers.fleet.changes import FreeSlot
 from rmctl.controllers.kinds.job import (
     colocation,
@@ -40,7 +38,9 @@ from rmctl.controllers.kinds.job.recovery import (
     with_new_run,
     with_refusal,
 )
-from rmctl.controllers.move_rules import MoveState, TargetState
+from rmctl.controllers.workloads import move_phases
+from rmctl.controllers.workloads.disruption import Wait, explain
+from rmctl.controllers.workloads.move_phases import MoveState, TargetState
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
@@ -81,7 +81,7 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
 def is_past_point_of_no_return(builder: DecisionBuilder) -> bool:
     """Return True if the move is active and its old instance has been told to stop."""
     move = builder.active_move
-    return move is not None and move_rules.is_committed(move.strategy, move.phase)
+    return move is not None and move_phases.is_committed(move.strategy, move.phase)
 
 
 def is_between_instances(builder: DecisionBuilder) -> bool:
@@ -141,7 +141,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     ]
     deadline = move.steps[-1].deadline
     return builder.with_status(conditions=(*conditions, moving)).requeue_at(
-        None if move_rules.has_had_turn(move.phase) else builder.now + RETRY_SECONDS,
+        None if move_phases.has_had_turn(move.phase) else builder.now + RETRY_SECONDS,
         deadline if deadline is not None and deadline > builder.now else None,
     )
 
@@ -157,10 +157,10 @@ def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
     while True:
         move = move_steps.current_move(builder)
         observed = _observe_move(builder, move)
-        phase, reason = move_rules.next_phase(move.strategy, move.phase, observed)
+        phase, reason = move_phases.next_phase(move.strategy, move.phase, observed)
         if phase == move.phase:
             return _issue_commands(_with_delay(builder, move), move, observed)
-        if not move_rules.is_committed(move.strategy, move.phase) and phase != "aborted":
+        if not move_phases.is_committed(move.strategy, move.phase) and phase != "aborted":
             builder, may_enter = _pass_gates(builder, phase)
             if not may_enter:
                 return _issue_commands(builder, move, observed)
@@ -346,7 +346,7 @@ def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
 
 def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -> DecisionBuilder:
     records = builder.view.effects
-    commands = move_rules.commands_for(
+    commands = move_phases.commands_for(
         move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
     )
     if "begin" in commands and _describe_replica_wait(builder, move):
@@ -360,7 +360,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     )
 
 
-def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_rules.MoveCommand]) -> Iterator[Effect]:
+def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_phases.MoveCommand]) -> Iterator[Effect]:
     """Yield the effects for the move's commands. Stop commands are left to the later `stop_unwanted` step."""
     job = builder.job
     if move.target is not None and move.target_node is not None:

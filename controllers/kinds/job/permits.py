@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from rmctl.controllers import disruption, move_rules
-from rmctl.controllers.disruption import Proceed, Request, Urgency, Wait
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
+from rmctl.controllers.workloads import disruption, move_phases
+from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
@@ -99,7 +99,7 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     status, move = builder.status, builder.status.move
-    moving = move is not None and not move.is_finished and move_rules.has_had_turn(move.phase)
+    moving = move is not None and not move.is_finished and move_phases.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:
         return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
     disrupted = next((claim for claim in builder.view.allocations if claim.instance == permit.instance), None)

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import image_refusals
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.messages import refused_start
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict

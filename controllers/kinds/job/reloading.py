@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rmctl.controllers.disruption import Request
 from rmctl.controllers.kinds.job import effects, instances, messages, permits, ready_lists
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId, Running
+from rmctl.controllers.workloads.disruption import Request
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_files import JobFile

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rmctl.controllers.disruption import co_located
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import start_of
-from rmctl.controllers.move_rules import is_committed
 from rmctl.controllers.placement_requests import owner_of
+from rmctl.controllers.workloads.disruption import co_located
+from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.names import job_display_name

@@ -9,7 +9,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import instances, move_steps, replica
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.exits import NODE_CAUSES
-from rmctl.controllers.move_rules import is_committed
+from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import job_display_name

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
@@ -25,6 +24,7 @@ from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.node_loss import fenced
+from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.resources import deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import next_after, utc_time

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import after, cron, exits, messages, move_start, moves, permits, queueing
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
@@ -17,6 +15,8 @@ from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.messages import refused_start
+from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary

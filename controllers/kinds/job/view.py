@@ -7,20 +7,20 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
-from rmctl.controllers.dependencies import (
-    Dependency,
-    is_address_used_elsewhere,
-    read_dependencies,
-    replica_dependencies,
-)
-from rmctl.controllers.disruption import Budget, is_serving
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.turn import Turn
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.provisioner import Provisioner
-from rmctl.controllers.rollout_jobs import latest_restart
+from rmctl.controllers.workloads.dependencies import (
+    Dependency,
+    is_address_used_elsewhere,
+    read_dependencies,
+    replica_dependencies,
+)
+from rmctl.controllers.workloads.disruption import Budget, is_serving
+from rmctl.controllers.workloads.rollout_inputs import latest_restart
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle

@@ -28,7 +28,7 @@ from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.service_jobs import is_present, selects
+from rmctl.controllers.workloads.service_jobs import is_present, selects
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.kinds.bundle.view import Peers
-from rmctl.controllers.peers import restarts_for_peers
-from rmctl.controllers.rollout import promoted
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.peers import restarts_for_peers
+from rmctl.controllers.workloads.rollout import promoted
 from rmctl.resources.kinds.job import LastExit
 from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.names import Ref

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
 from rmctl.controllers.registry import WATCHES
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import BundleSpec

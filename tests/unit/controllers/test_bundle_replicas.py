@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.expansion import JOBS_FINALIZER
 from rmctl.controllers.kinds.bundle.view import Domain
 from rmctl.controllers.runtime.decision import Delete
+from rmctl.controllers.workloads.expansion import JOBS_FINALIZER
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
 

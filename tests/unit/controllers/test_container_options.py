@@ -14,8 +14,8 @@ from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.start_request import JobFile, from_document, from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.validation import Invalid, parse

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import (
+from rmctl.controllers.workloads.expansion import (
     expand,
     groups,
     interruptions,

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.expansion import expand
 from rmctl.controllers.kinds.bundle.jobs import MAX_CACHED_EXPANSIONS, ExpansionCache
+from rmctl.controllers.workloads.expansion import expand
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref

@@ -17,12 +17,12 @@ from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission import NODE_SERVICES
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime import commit
 from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.expansion import expand
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.messages import RECOVERING
 from rmctl.controllers.placement_settings import Scheduling
@@ -16,6 +15,7 @@ from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.spares_preview import plan_spares
 from rmctl.controllers.registry import WATCHES
+from rmctl.controllers.workloads.expansion import expand
 from rmctl.placement import Amounts, NodeView
 from rmctl.resources.cron import next_time
 from rmctl.resources.kinds.bundle import Bundle

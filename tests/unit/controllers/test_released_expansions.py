@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import expand, run_fingerprint
-from rmctl.controllers.service_jobs import expand_service
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
+from rmctl.controllers.workloads.service_jobs import expand_service
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.node_service import NodeServiceSpec

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView, is_new
 from rmctl.controllers.kinds.job.recovery import with_new_run, without_failures
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.task_ledger import DropTasks
+from rmctl.controllers.workloads.task_ledger import DropTasks
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed

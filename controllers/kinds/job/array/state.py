@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.task_ledger import TaskLedger
+from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS

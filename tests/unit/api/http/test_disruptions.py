@@ -9,11 +9,11 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import preview
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.kinds.job import Clock, Deferral, JobStatus, Permit

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from rmctl.controllers.disruption import co_located, is_serving
-from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.disruption import co_located, is_serving
+from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey, Goal

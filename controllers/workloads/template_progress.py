@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal
 
-from rmctl.controllers.expansion import template_names
-from rmctl.controllers.service_jobs import template_name
+from rmctl.controllers.workloads.expansion import template_names
+from rmctl.controllers.workloads.service_jobs import template_name
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceStatus
 from rmctl.resources.kinds.rollout import RolloutProgress

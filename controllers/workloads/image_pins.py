@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import ExpectedJob, run_fingerprint
+from rmctl.controllers.workloads.expansion import ExpectedJob, run_fingerprint
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from rmctl.controllers.expansion import ExpectedJob, expand
+from rmctl.controllers.workloads.expansion import ExpectedJob, expand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import DEFAULT_POOL, service_entry
 from rmctl.resources.instants import rfc3339

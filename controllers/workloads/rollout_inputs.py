@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.rollout import Batch, Failure, Member, Policy, State
 from rmctl.controllers.undo_rules import RolloutOrigin
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from rmctl.controllers.disruption import Proceed, Wait, is_serving
 from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.workloads.disruption import Proceed, Wait, is_serving
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_references, reference_of
 

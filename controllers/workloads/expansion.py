@@ -8,10 +8,15 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from rmctl.controllers.array_rules import array_problems
-from rmctl.controllers.gang_rules import gang_conflicts, gang_fields
-from rmctl.controllers.members import member_document, probe_problem
-from rmctl.controllers.replica_rules import replica_conflicts, replica_fields, separation_problems, sharing_entries
+from rmctl.controllers.workloads.array_fields import array_problems
+from rmctl.controllers.workloads.gang_fields import gang_conflicts, gang_fields
+from rmctl.controllers.workloads.members import member_document, probe_problem
+from rmctl.controllers.workloads.replica_fields import (
+    replica_conflicts,
+    replica_fields,
+    separation_problems,
+    sharing_entries,
+)
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
