@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from rmctl.controllers.node_loss import Silence, counts_as_silent_until
+from rmctl.controllers.fleet.node_loss import Silence, counts_as_silent_until
 from rmctl.resources.kinds.node import Node
 
 

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
-from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import (
     BUNDLE_LABEL,
@@ -23,6 +23,7 @@ from rmctl.controllers.workloads.expansion import (
 from rmctl.controllers.workloads.image_pins import pin_service, with_digest
 from rmctl.controllers.workloads.rollout import Member, Version, next_batch
 from rmctl.controllers.workloads.rollout_inputs import (
+    RolloutOrigin,
     describe_halt,
     describe_wait,
     latest_restart,

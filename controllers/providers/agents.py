@@ -8,9 +8,9 @@ from concurrent.futures import Future
 from types import MappingProxyType
 from typing import Any, Protocol
 
+from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import missing_secret
-from rmctl.controllers.node_loss import may_replace_lost_instance
 from rmctl.controllers.providers.agent_commands import (
     Command,
     File,

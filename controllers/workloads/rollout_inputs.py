@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
-from rmctl.controllers.undo_rules import RolloutOrigin
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State
+from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration
@@ -18,6 +19,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProgress
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
+from rmctl.resources.records.image_pin import ImagePin
 
 MAX_NAMED = 3
 
@@ -148,3 +150,19 @@ def rollout_events(before: RolloutProgress, after: RolloutProgress) -> tuple[Eve
     if after.is_paused and not before.is_paused:
         return (Event("RolloutPaused", "the canary has passed; waiting for `rmctl promote`"),)
     return ()
+
+
+@dataclass(frozen=True)
+class RolloutOrigin:
+    """The origin of the version that a bundle or node service is rolling out."""
+
+    guarded: bool = False
+    """True if the owner or one of its templates was written by an `apply --undo-on-failure` that is still in effect."""
+    undo: bool = False
+    """True if the latest write to the owner or its templates was an undo. An undo skips the canary pause."""
+    restorable: tuple[ImagePin, ...] = ()
+    """For an undo, the image digests of earlier versions, best match first."""
+
+    def undone_on_failure(self, on_failure: str) -> bool:
+        """Return True if a failed rollout would be undone automatically. If so, `minReadySeconds` defaults to 30."""
+        return not self.undo and (self.guarded or on_failure == "undo")

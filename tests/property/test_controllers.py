@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rmctl.controllers.fleet.changes import Block
+from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.view import NodeView
-from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, NoSchedule
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rmctl.controllers.fleet.changes import Release, Reserve
+from rmctl.controllers.fleet.node_loss import fenced
 from rmctl.controllers.kinds.job import instances
-from rmctl.controllers.node_loss import fenced
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.records.effect import EffectRecord

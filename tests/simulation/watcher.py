@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import select
 
+from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.controllers.kinds.job.instances import wanted
-from rmctl.controllers.node_loss import is_reclaimed
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.workloads.expansion import run_fingerprint

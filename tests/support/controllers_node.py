@@ -6,10 +6,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.fleet.changes import Block
+from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.health import HealthReport
 from rmctl.controllers.kinds.node.view import NodeView
-from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.devices import Device

@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
+from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion import run_fingerprint, template_names
 from rmctl.controllers.workloads.peers import restarting_peers
+from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.bundle import Bundle

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rmctl.controllers.fleet.node_loss import fenced, may_replace_lost_instance
 from rmctl.controllers.kinds.job.view import START, JobView, NodeState
-from rmctl.controllers.node_loss import fenced, may_replace_lost_instance
 from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation

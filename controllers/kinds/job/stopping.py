@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import Release
+from rmctl.controllers.fleet.node_loss import fenced
 from rmctl.controllers.kinds.job import effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
@@ -23,7 +24,6 @@ from rmctl.controllers.kinds.job.instances import (
 from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import node_lost_command
-from rmctl.controllers.node_loss import fenced
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.resources import deletion
 from rmctl.resources.conditions import Condition, condition

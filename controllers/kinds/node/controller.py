@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers import retained_volumes
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
+from rmctl.controllers.fleet import retained_volumes
 from rmctl.controllers.fleet.changes import Avoid, RequireVacant
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import (

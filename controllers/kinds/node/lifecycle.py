@@ -6,9 +6,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
+from rmctl.controllers.fleet.node_loss import Silence, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import node_lost_command
-from rmctl.controllers.node_loss import Silence, is_machine_ending
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant, rfc3339

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers import retained_volumes
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
+from rmctl.controllers.fleet import retained_volumes
+from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import health, lifecycle, machine
-from rmctl.controllers.node_loss import Silence
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain

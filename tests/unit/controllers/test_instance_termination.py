@@ -9,9 +9,9 @@ import pytest
 
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION
 from rmctl.controllers.fleet.changes import Block, RequestDrain, RequireVacant
+from rmctl.controllers.fleet.node_loss import mass_failure
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.view import NodeView
-from rmctl.controllers.node_loss import mass_failure
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.fleet.changes import Block, SetCapacity, Unblock
-from rmctl.controllers.node_loss import Silence
+from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.resources.kinds.node import NoSchedule, SpareStatus
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.node_loss import Silence, mass_failure
 from rmctl.controllers.kinds.pool import PoolController, PoolView
-from rmctl.controllers.node_loss import Silence, mass_failure
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339

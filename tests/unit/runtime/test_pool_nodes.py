@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rmctl.controllers.fleet.node_loss import RECENT_SECONDS, mass_failure
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
-from rmctl.controllers.node_loss import RECENT_SECONDS, mass_failure
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
 from rmctl.resources.names import Ref
 
