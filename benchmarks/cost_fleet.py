@@ -15,7 +15,6 @@ from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Welcomed
 from rmctl.controllers.fleet import silence
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines import audit
@@ -23,6 +22,7 @@ from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime import reconcile_loop, workers
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref

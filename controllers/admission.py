@@ -11,7 +11,7 @@ from typing import Protocol
 
 from rmctl.controllers.dependency_rules import check_dependencies
 from rmctl.controllers.messages import counted
-from rmctl.controllers.placement_requests import asks_of
+from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.controllers.secret_rules import secret_reference_problems
 from rmctl.controllers.workloads.array_fields import change_errors
 from rmctl.controllers.workloads.expansion import ExpectedJob, expand, template_names

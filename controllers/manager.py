@@ -10,13 +10,13 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.fleet.silence import SilenceDetector
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import MAX_RECONCILES_PER_TX, ReconcileLoop
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.store import effects, nodes, pauses, queue
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.cluster import servers

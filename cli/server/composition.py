@@ -34,7 +34,6 @@ from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.processes import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain, preview
@@ -53,6 +52,7 @@ from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, TIMER_SLACK_SECONDS
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.names import Ref
 from rmctl.resources.records.blobs import MIB
 from rmctl.resources.records.effect import ApplyResult

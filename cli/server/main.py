@@ -19,9 +19,9 @@ from rmctl.cli.client.address import MAX_SOCKET_PATH_BYTES, data_directory
 
 if TYPE_CHECKING:
     from rmctl.cli.server.settings import ServerSettings
-    from rmctl.controllers.placement_settings import Scheduling
     from rmctl.controllers.plugins.host import PluginHost
     from rmctl.controllers.providers.machines.cloud import Cloud
+    from rmctl.controllers.scheduling.settings import Scheduling
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.cli.server.store_url import store_problem
 from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import SearchPath
-from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from rmctl.controllers.current_catalogs import current_catalogs
-from rmctl.controllers.fleet import slot_order
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
-from rmctl.controllers.fleet.queue_totals import queue_status
-from rmctl.controllers.fleet.turn import Contender, Turn
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.scheduling import slot_order
+from rmctl.controllers.scheduling.current_catalogs import current_catalogs
+from rmctl.controllers.scheduling.queue_totals import queue_status
+from rmctl.controllers.scheduling.settings import Scheduling
+from rmctl.controllers.scheduling.turn import Contender, Turn
 from rmctl.controllers.workloads.expansion import BUNDLE_LABEL
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device

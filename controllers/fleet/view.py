@@ -8,23 +8,22 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from rmctl.controllers.fleet.backlog import Backlog, Pending
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.status_index import StatusIndex
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
+from rmctl.controllers.scheduling.backlog import Backlog, Pending
+from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, spare_of
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.placement import Amounts, FleetView, NodeDevices, NodeView
 from rmctl.placement.filters import DEDICATED, accepts_some_tenant
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import Needs, NodeService, NodeServiceSpec, owner_on
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import UNUSABLE, Allocation
-from rmctl.resources.records.machine import LaunchRequest
 from rmctl.store import changes, nodes, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.db.transaction import Tx
@@ -372,27 +371,6 @@ def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:
     )
 
 
-def claim_of(allocation: Allocation) -> Claim:
-    """Convert an allocation to the placer's representation."""
-    return Claim(
-        allocation=allocation.id,
-        owner=f"{allocation.owner.project}/{allocation.owner.name}",
-        node=allocation.node,
-        amounts=Amounts(allocation.capacity_milli, allocation.cores, allocation.memory_mib),
-        ports=allocation.ports,
-        exclusive=allocation.exclusive,
-        tenant=allocation.tenant,
-        devices=tuple((booking.device, booking.units) for booking in allocation.devices),
-        start=None if allocation.reservation is None else allocation.starts_at,
-        end=allocation.ends_at,
-        estimated=allocation.end_is_estimate,
-        reservation=allocation.reservation,
-        inside=allocation.inside is not None,
-        holder=allocation.holder,
-        service=allocation.service,
-    )
-
-
 def _became_more_restricted(before: NodeView, after: NodeView) -> bool:
     """Return True if only the node's NoSchedule reasons changed, and it accepts no job that it rejected before.
 
@@ -409,40 +387,3 @@ def _became_more_restricted(before: NodeView, after: NodeView) -> bool:
 def _is_usable(node: NodeView | None) -> bool:
     """Return True if node services can run on the node. They also run on cordoned and drained nodes."""
     return node is not None and set(node.no_schedule).isdisjoint(UNUSABLE)
-
-
-def node_of(machine: LaunchRequest) -> NodeView:
-    """Return the node view for an instance that is being launched."""
-    return NodeView(
-        name=machine.node,
-        pool=machine.pool,
-        tier=machine.tier,
-        zone=str(machine.spec.get("zone") or ""),
-        cloud=str(machine.spec["provider"]),
-        booted=False,
-        labels={key: (value, "system") for key, value in machine.labels.items()},
-        capacity=Amounts(*(machine.amounts.get(resource, 0) for resource in ("vcpu", "cores", "memory"))),
-        board=node_devices_of(machine.devices),
-        spare=spare_of(NodeSpec.model_validate(machine.spec), NodeStatus()),
-    )
-
-
-def node_devices_of(devices: Sequence[Device]) -> NodeDevices | None:
-    """Convert a node's devices to the placer's representation. Returns None if there are none."""
-    if not devices:
-        return None
-    positions: dict[str, int] = {}
-    atoms = []
-    for device in devices:
-        position = positions[device.kind] = positions.get(device.kind, -1) + 1
-        attributes = tuple(sorted(device.attributes.items()))
-        fields = (attributes, device.numa, device.healthy, device.bookable, device.parent)
-        atoms.append(Atom(device.id, device.kind, *fields, position))
-    return node_devices(atoms, {(device.id, other): link for device in devices for other, link in device.links.items()})
-
-
-def spare_of(spec: NodeSpec, status: NodeStatus) -> Spare | None:
-    tag, spare_status = spec.spare, status.spare
-    if tag is None:
-        return None
-    return Spare(tag.reserved_for, tag.exclusive, consumed=spare_status is not None and spare_status.consumed)

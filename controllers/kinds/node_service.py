@@ -9,9 +9,9 @@ from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.messages import counted, fix_and_restart
-from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
+from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import (
     BUNDLE_LABEL,

@@ -13,9 +13,9 @@ from rmctl.controllers.fleet import retained_volumes
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.placement_requests import policy_of
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks
+from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import HOUR

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.turn import Turn
 from rmctl.controllers.kinds.job.array.placing import further_slot_request
 from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.expansion import needs_new_instance
 from rmctl.placement import Request, claim_for
 from rmctl.placement.usage import demand_of

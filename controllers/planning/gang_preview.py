@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from rmctl.controllers.placement_requests import SiblingSpec, request_for
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.placement import FleetView, Placed, PoolPolicy, place
 from rmctl.placement.gang import book_member

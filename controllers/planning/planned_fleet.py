@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.turn import Contender
-from rmctl.controllers.fleet.view import node_of
+from rmctl.controllers.scheduling.conversions import node_of
+from rmctl.controllers.scheduling.turn import Contender
 from rmctl.placement import FleetView, NodeView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool

@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 
 from rmctl.controllers.cloud.launch_limits import unbounded_array_tiers
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.fleet.backlog import is_unschedulable
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.status import has_failed
@@ -14,7 +13,6 @@ from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.planning import array_preview
 from rmctl.controllers.planning.bundle_change import (
     BundleChange,
@@ -30,7 +28,9 @@ from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_holds, describe_position
 from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.provisioner import Assignment, Provisioner
+from rmctl.controllers.scheduling.backlog import is_unschedulable
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
+from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob, needs_new_instance
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.backlog import Backlog
-from rmctl.controllers.fleet.turn import Turn
-from rmctl.controllers.queue_messages import describe_held, format_amount
+from rmctl.controllers.scheduling.backlog import Backlog
+from rmctl.controllers.scheduling.queue_messages import describe_held, format_amount
+from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import Claim, FleetView, Request
 from rmctl.placement.nomination import jobs_in_the_way
 from rmctl.placement.request import visible_owner_name

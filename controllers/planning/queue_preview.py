@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.backlog import priority_of
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.turn import Contender, TooLarge, Turn, family_of, total_demand
-from rmctl.controllers.fleet.view import claim_of
-from rmctl.controllers.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.provisioner import Provisioner
-from rmctl.controllers.queue_messages import describe_queued
+from rmctl.controllers.scheduling.backlog import priority_of
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.queue_messages import describe_queued
+from rmctl.controllers.scheduling.turn import Contender, TooLarge, Turn, family_of, total_demand
 from rmctl.placement import Placed, PoolPolicy, Request
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.pool import Pool

@@ -6,15 +6,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rmctl.controllers import placement_requests
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.current_catalogs import replayed_catalogs
-from rmctl.controllers.fleet.view import Fleet, claim_of, node_devices_of, service_of, spare_of
+from rmctl.controllers.fleet.view import Fleet, service_of
 from rmctl.controllers.kinds.job.placer import RECORDED_FIELDS, placement_request
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.placement_requests import SiblingSpec
-from rmctl.controllers.placement_settings import changes
-from rmctl.controllers.provisioner import with_closed_tiers
+from rmctl.controllers.scheduling import placement_requests
+from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, spare_of
+from rmctl.controllers.scheduling.current_catalogs import replayed_catalogs
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec
+from rmctl.controllers.scheduling.provisioner import with_closed_tiers
+from rmctl.controllers.scheduling.settings import changes
 from rmctl.placement import Amounts, Claim, FleetView, NodeView, in_order, plan
 from rmctl.placement.explain.trace import Summary, summary
 from rmctl.placement.services import Service

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.turn import TooLarge
-from rmctl.controllers.fleet.view import Fleet, claim_of
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.reservation import queueing
 from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, find_victims, occupied
 from rmctl.controllers.kinds.reservation.requests import (
@@ -18,10 +17,12 @@ from rmctl.controllers.kinds.reservation.requests import (
     unschedulable_message,
 )
 from rmctl.controllers.messages import missing_pool
-from rmctl.controllers.placement_requests import reservation_request
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.queue_preview import enqueue, reservation_turn
 from rmctl.controllers.planning.reader import PlanReader
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.placement_requests import reservation_request
+from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request, Unschedulable
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.claims import granted_devices, leased_devices

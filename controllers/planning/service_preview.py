@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node_service import VERSION_LABEL, NodeServiceController, version_of
-from rmctl.controllers.placement_requests import policy_of, request_for
 from rmctl.controllers.planning.bundle_change import keeps_running
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.planning.reader import PlanReader
+from rmctl.controllers.scheduling.placement_requests import policy_of, request_for
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.service_jobs import document_on, expand_service
 from rmctl.placement import Placed, claim_for, plan

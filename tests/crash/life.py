@@ -8,11 +8,11 @@ from functools import partial
 from pathlib import Path
 
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.driver import EffectDriver
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials

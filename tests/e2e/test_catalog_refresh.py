@@ -12,13 +12,13 @@ import pytest
 from rmctl.cli.server.clouds import catalog_sources
 from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import tags_of
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts

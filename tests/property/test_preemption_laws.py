@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.intervals import Hold, peak

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from rmctl.agent.notices import POLL_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.cloud.provider_requests import MachineRequest
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.store.store import Store
 from tests.simulation.agent import SimAgent
 from tests.simulation.catalog import SimulatedCatalog

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.fleet import backlog
 from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.scheduling import backlog
 from tests.simulation.profiles import PROFILES
 from tests.simulation.world import World
 from tests.support.sampling import share

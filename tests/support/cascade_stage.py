@@ -17,7 +17,6 @@ from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
@@ -27,6 +26,7 @@ from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, TIE
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job

@@ -18,7 +18,6 @@ from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob
@@ -27,6 +26,7 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device

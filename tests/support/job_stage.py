@@ -7,13 +7,13 @@ from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.changes import FreeSlot, Release, Reserve, TakeSlot
-from rmctl.controllers.fleet.view import claim_of, node_devices_of, node_of
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
-from rmctl.controllers.placement_requests import SiblingSpec
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, node_of
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.workloads.disruption import Budget
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.placement import Amounts, FleetView, NodeView

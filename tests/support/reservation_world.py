@@ -13,9 +13,9 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.reservation.controller import ReservationController
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.pool import Pool

@@ -8,9 +8,9 @@ from typing import Any
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController, SparePoolView
 from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare
-from rmctl.controllers.placement_settings import Scheduling
-from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, SpareStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus

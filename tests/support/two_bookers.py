@@ -11,10 +11,10 @@ from random import Random
 
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.reservation.placers import PLACERS, Placed, PlacerContext
-from rmctl.controllers.placement_requests import policy_of
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.scheduling.placement_requests import policy_of
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ReservationStatus

@@ -9,7 +9,7 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Link, Row, Section
 from rmctl.controllers.messages import counted
-from rmctl.controllers.queue_messages import describe_use
+from rmctl.controllers.scheduling.queue_messages import describe_use
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.kinds.catalog_status import CatalogStatus, TypeStatus

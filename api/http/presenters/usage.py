@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.api.http.job_usage import MIB, read_usage
 from rmctl.api.http.presenters.report import Section
 from rmctl.controllers.cloud.instance_description import GPU
-from rmctl.controllers.placement_requests import asks_of
+from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.quantities import format_bytes, format_milli, format_number

@@ -19,7 +19,7 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.cloud.catalog_report import catalog_status
-from rmctl.controllers.current_catalogs import Catalogs, use_in_draft
+from rmctl.controllers.scheduling.current_catalogs import Catalogs, use_in_draft
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
 from rmctl.store.db.transaction import Tx

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 
-from rmctl.controllers import placement_requests
 from rmctl.controllers.cloud.launch_limits import image_refusals
-from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.messages import missing_pool, refused_start
-from rmctl.controllers.placement_requests import SiblingSpec
-from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.scheduling import placement_requests
+from rmctl.controllers.scheduling.conversions import node_of
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec
+from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.suggestions import would_fit

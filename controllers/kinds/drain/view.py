@@ -10,8 +10,8 @@ from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
-from rmctl.controllers.placement_requests import SiblingSpec
-from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec
+from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.workloads.disruption import Budget
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain

@@ -12,8 +12,8 @@ from rmctl.controllers.kinds.job.messages import display_name, with_never_fits
 from rmctl.controllers.kinds.job.placer import claim_for, placement_event, placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import Sibling
-from rmctl.controllers.placement_requests import SiblingSpec, owner_of
-from rmctl.controllers.provisioner import GangAssignment, Provisioner
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
+from rmctl.controllers.scheduling.provisioner import GangAssignment, Provisioner
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.trace import summary

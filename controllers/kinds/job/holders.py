@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from rmctl.controllers.kinds.job import gang
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.controllers.workloads.expansion import BUNDLE_LABEL
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus

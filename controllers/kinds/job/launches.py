@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import FAILURE, LOSS, RULES
-from rmctl.controllers.provisioner import Assignment
+from rmctl.controllers.scheduling.provisioner import Assignment
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection
 from rmctl.resources.conditions import condition

@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_no
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.provisioner import Assignment, Provisioner
+from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import FleetView, plan

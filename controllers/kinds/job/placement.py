@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from rmctl.controllers import current_catalogs
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.fleet.turn import TooLarge
 from rmctl.controllers.kinds.job import colocation, holders, instances, launches, messages, queueing, replica, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
@@ -26,7 +24,9 @@ from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, RESTART_BACKOFF_S
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.messages import counted, missing_pool, starting_over
-from rmctl.controllers.provisioner import Assignment, Provisioner
+from rmctl.controllers.scheduling import current_catalogs
+from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
+from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import (
     CONTAINER,
     FleetView,

@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
-from rmctl.controllers.fleet.turn import TooLarge, total_demand
-from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.provisioner import Assignment, GangAssignment
-from rmctl.controllers.queue_messages import describe_limit, describe_queued
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.provisioner import Assignment, GangAssignment
+from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued
+from rmctl.controllers.scheduling.turn import TooLarge, total_demand
 from rmctl.placement import Claim, FleetView, Placed, PoolPolicy, Request
 from rmctl.placement.usage import demand_of
 from rmctl.resources.conditions import condition

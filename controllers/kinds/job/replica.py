@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import start_of
-from rmctl.controllers.placement_requests import owner_of
+from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads.disruption import co_located
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.conditions import condition

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.turn import Turn
 from rmctl.controllers.messages import missing_secret
-from rmctl.controllers.placement_requests import SiblingSpec
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.dependencies import (
     Dependency,
     is_address_used_elsewhere,

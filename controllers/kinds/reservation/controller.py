@@ -8,7 +8,6 @@ from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, Claiming, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.turn import TooLarge, Turn
 from rmctl.controllers.kinds.reservation import preemption, queueing, requests
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
@@ -26,10 +25,11 @@ from rmctl.controllers.kinds.reservation.preemption import (
     format_names,
 )
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.controllers.queue_messages import describe_limit, describe_queued
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
+from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.controllers.scheduling.turn import TooLarge, Turn
 from rmctl.placement import FleetView
 from rmctl.placement.result import after_lost_races
 from rmctl.resources import conditions

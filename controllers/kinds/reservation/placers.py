@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation import requests
-from rmctl.controllers.placement_requests import reservation_request
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.placement_requests import reservation_request
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement import Placed as Place
 from rmctl.placement.gang import gang

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import requests
 from rmctl.controllers.kinds.reservation.placers import Inline, Placed, PlacerContext
-from rmctl.controllers.placement_requests import reservation_request
 from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.scheduling.placement_requests import reservation_request
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.gang import gang
 from rmctl.placement.rebooking import Preemption, preempt

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from rmctl.controllers.fleet.turn import TooLarge, Turn, total_demand
-from rmctl.controllers.fleet.view import claim_of
-from rmctl.controllers.placement_requests import reservation_request
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.placement_requests import reservation_request
+from rmctl.controllers.scheduling.turn import TooLarge, Turn, total_demand
 from rmctl.placement import Claim, FleetView, PoolPolicy
 from rmctl.placement.gang import member_request
 from rmctl.resources.kinds.pool_queue import QueueStatus

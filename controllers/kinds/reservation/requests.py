@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.placement_requests import policy_of, reservation_request
-from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.scheduling.placement_requests import policy_of, reservation_request
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking

@@ -13,9 +13,9 @@ from rmctl.controllers.kinds.spare_pool import report
 from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare, surplus
 from rmctl.controllers.messages import counted
-from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node

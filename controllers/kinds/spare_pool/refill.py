@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rmctl.controllers.provisioner import Provisioner
+from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.placement import Provision
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Tier

@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.cli.server.logging import Level
 from rmctl.cli.server.settings import Placement, ServerSettings, read, scheduling
-from rmctl.controllers.placement_requests import policy_of
+from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.placement.policy import WEIGHTED
 from rmctl.resources.kinds.pool import PoolSpec

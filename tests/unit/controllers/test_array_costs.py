@@ -13,7 +13,7 @@ from types import FrameType
 import pytest
 
 from rmctl.api.agents.instances import ownership_of, put_newer
-from rmctl.controllers.fleet.view import claim_of
+from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import nodes, resource_rows
 from rmctl.store.capacity import ledger

@@ -12,9 +12,9 @@ from rmctl.controllers.kinds.drain.controller import DrainController, DrainState
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
 from rmctl.controllers.kinds.drain.view import DrainView
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING
-from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.instants import instant

@@ -9,8 +9,8 @@ import pytest
 from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.view import NodeView
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import Spare
 from rmctl.resources import conditions
 from rmctl.resources.devices import Device

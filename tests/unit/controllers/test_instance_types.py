@@ -8,9 +8,9 @@ import pytest
 
 from rmctl.controllers.cloud.instance_types import empty_patterns, shapes_of
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.placement_requests import policy_of, request_for
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.providers.machines.catalog_source import offering_of
+from rmctl.controllers.scheduling.placement_requests import policy_of, request_for
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import FleetView, Provision, place
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.resources.kinds.job import JobSpec

@@ -8,8 +8,8 @@ import pytest
 
 from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.kinds.job import Blocker, JobStatus
 from rmctl.resources.names import Ref

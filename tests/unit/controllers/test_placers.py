@@ -14,8 +14,8 @@ from rmctl.controllers.kinds.reservation.placers import (
     PlacerContext,
     PoolLease,
 )
-from rmctl.controllers.placement_requests import policy_of
-from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.scheduling.placement_requests import policy_of
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.kinds.reservation import Reservation

@@ -8,8 +8,8 @@ import pytest
 
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.view import JobView
-from rmctl.controllers.placement_requests import SiblingSpec, policy_of, request_for
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
 from rmctl.controllers.workloads.expansion import expand
 from rmctl.placement import LEXICOGRAPHIC, Amounts, FleetView, Forbid, NodeView, Request, Spare
 from rmctl.resources.kinds.bundle import BundleSpec

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.fleet.changes import Preempt
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.instants import rfc3339
 from rmctl.store import resources
 from rmctl.store.capacity import capacity_audit

@@ -10,11 +10,11 @@ import pytest
 
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.messages import RECOVERING
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.spares_preview import plan_spares
 from rmctl.controllers.registry import WATCHES
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.controllers.workloads.expansion import expand
 from rmctl.placement import Amounts, NodeView
 from rmctl.resources.cron import next_time

@@ -8,14 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.fleet.view import Fleet, claim_of
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job import placement
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import Replay, replay
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.resources.devices import Booking, Device

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.fleet.changes import Release, Reserve
-from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation.controller import ReservationController, ReservationView
 from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, Occupied, Preemptible
-from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.reservation.requests import holder_of
-from rmctl.controllers.placement_requests import policy_of
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.placement import plan
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.fleet.view import claim_of
-from rmctl.controllers.placement_requests import policy_of, request_for
 from rmctl.controllers.registry import WATCHES
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.placement_requests import policy_of, request_for
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.placement import place, plan

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.placement_requests import DEFAULT_SCHEDULING, policy_of
+from rmctl.controllers.scheduling.placement_requests import DEFAULT_SCHEDULING, policy_of
 from rmctl.placement import Amounts, FleetView, PoolPolicy, Provision, Unschedulable, plan
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.resources.kinds.pool import MigrationDeadlines, PoolSpec

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from benchmarks.one_thread import SingleThreadedServer
-from rmctl.controllers.fleet import backlog
 from rmctl.controllers.kinds.job import placement
+from rmctl.controllers.scheduling import backlog
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue, resources

@@ -9,8 +9,8 @@ import pytest
 
 from rmctl.api.http.projects import redact
 from rmctl.api.http.services import Caller
-from rmctl.controllers.fleet import turn
 from rmctl.controllers.planning.replay import replay
+from rmctl.controllers.scheduling import turn
 from rmctl.placement import fleet as placement_fleet
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339

@@ -14,7 +14,6 @@ from rmctl.controllers.fleet.changes import Release, Reserve, SetCapacity
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
@@ -22,6 +21,7 @@ from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.outcomes import Outcomes, Stopped
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import Pool, PoolStatus
 from rmctl.resources.names import Ref

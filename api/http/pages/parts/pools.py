@@ -10,7 +10,7 @@ from rmctl.api.http.pages.parts.entries import read_resources
 from rmctl.api.http.pages.parts.trends import Trend
 from rmctl.api.http.pages.render import format_vcpu
 from rmctl.controllers.fleet.status_index import StatusSnapshot
-from rmctl.controllers.queue_messages import describe_use
+from rmctl.controllers.scheduling.queue_messages import describe_use
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import GPU, ProjectStatus
 from rmctl.store.capacity import fleet_capacity

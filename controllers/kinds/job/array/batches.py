@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from rmctl.controllers import placement_requests
 from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job import addresses
 from rmctl.controllers.kinds.job.array.state import ArrayState
@@ -13,6 +12,7 @@ from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS, is_new
 from rmctl.controllers.kinds.job.placement import RETRY_SECONDS
 from rmctl.controllers.kinds.job.placer import gpu_index_on
 from rmctl.controllers.providers.slot_commands import SlotCommand
+from rmctl.controllers.scheduling import placement_requests
 from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch

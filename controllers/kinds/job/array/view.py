@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.slot_order import Allowance
 from rmctl.controllers.kinds.job import view as job_view
 from rmctl.controllers.kinds.job.view import JobView
+from rmctl.controllers.scheduling.slot_order import Allowance
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress

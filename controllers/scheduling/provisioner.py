@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from rmctl.controllers.cloud.instance_description import describe, planned_devices, planned_shape
 from rmctl.controllers.cloud.launch_limits import closed_tiers
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.fleet.view import node_of
-from rmctl.controllers.placement_requests import policy_of
-from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.scheduling.conversions import node_of
+from rmctl.controllers.scheduling.placement_requests import policy_of
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, place, plan
 from rmctl.placement.claims import granted_devices
 from rmctl.placement.explain.trace import describe_plan

@@ -8,7 +8,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rmctl.controllers.queue_messages import format_amount
+from rmctl.controllers.scheduling.queue_messages import format_amount
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
 from rmctl.placement.nomination import fits_when_empty, forecast
 from rmctl.placement.usage import Demand, demand_of, demand_of_claim

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref

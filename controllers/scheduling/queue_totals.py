@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.backlog import Backlog
+from rmctl.controllers.scheduling.backlog import Backlog
 from rmctl.placement.usage import SHARED_RESOURCES
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, ProjectStatus
 

@@ -11,8 +11,8 @@ from functools import cache
 from itertools import count
 from typing import Any, NamedTuple
 
-from rmctl.controllers.fleet.turn import Contender, Turn, family_of
-from rmctl.controllers.placement_requests import estimated_end, request_for
+from rmctl.controllers.scheduling.placement_requests import estimated_end, request_for
+from rmctl.controllers.scheduling.turn import Contender, Turn, family_of
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.usage import Demand

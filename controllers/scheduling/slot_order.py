@@ -10,9 +10,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.backlog import Backlog, Entry
-from rmctl.controllers.fleet.turn import Turn
-from rmctl.controllers.placement_requests import estimated_end, request_for, reservation_request
+from rmctl.controllers.scheduling.backlog import Backlog, Entry
+from rmctl.controllers.scheduling.placement_requests import estimated_end, request_for, reservation_request
+from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView, NodeView, Request
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.reservations import reserved_shares

@@ -1,0 +1,1 @@
+"""Connects resources to the placer: requests, the provisioner, the backlog and the pool queue."""
