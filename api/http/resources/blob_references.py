@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.admission import Lookups
+from rmctl.controllers.admission.checks import Lookups
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import GivenWork
 from rmctl.resources.names import Ref

@@ -14,7 +14,7 @@ from rmctl.api.http.resources.volumes import (
     removed_bundle_volumes,
     volumes_of_job,
 )
-from rmctl.controllers.admission import Lookups, expected_jobs
+from rmctl.controllers.admission.checks import Lookups, expected_jobs
 from rmctl.controllers.workloads.expansion import interruptions, template_names
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.controllers.workloads.service_jobs import selects

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rmctl.controllers.admission import Lookups, expected_jobs
+from rmctl.controllers.admission.checks import Lookups, expected_jobs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job

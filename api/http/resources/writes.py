@@ -34,8 +34,8 @@ from rmctl.api.http.resources.references import (
 )
 from rmctl.api.http.resources.volumes import warn_of_lost_volumes, warn_of_volume_owners
 from rmctl.api.http.services import Caller
-from rmctl.controllers import admission
-from rmctl.controllers.admission import Lookups
+from rmctl.controllers.admission import checks as admission
+from rmctl.controllers.admission.checks import Lookups
 from rmctl.controllers.messages import retry_command
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from rmctl.controllers.admission import check, expected_jobs
+from rmctl.controllers.admission.checks import check, expected_jobs
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import Invalid

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.operations.undo import UndoRequest, choose_generation
-from rmctl.controllers.dependency_rules import check_dependencies
+from rmctl.controllers.admission.dependencies import check_dependencies
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
 from rmctl.resources.instants import rfc3339

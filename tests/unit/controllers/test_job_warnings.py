@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.admission import check
+from rmctl.controllers.admission.checks import check
 from rmctl.resources.names import Ref
 from tests.unit.controllers.test_admission import FakeCluster, an_entry, spec_of
 

@@ -13,7 +13,7 @@ from rmctl.api.http import threads
 from rmctl.api.http.memo import Memo
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
-from rmctl.controllers import admission
+from rmctl.controllers.admission import checks as admission
 from rmctl.resources.names import Ref
 from rmctl.store import queue, referrers, resources
 from rmctl.store.db.transaction import Tx

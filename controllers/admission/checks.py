@@ -9,10 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
-from rmctl.controllers.dependency_rules import check_dependencies
+from rmctl.controllers.admission.dependencies import check_dependencies
+from rmctl.controllers.admission.secret_references import secret_reference_problems
 from rmctl.controllers.messages import counted
 from rmctl.controllers.scheduling.placement_requests import asks_of
-from rmctl.controllers.secret_rules import secret_reference_problems
 from rmctl.controllers.workloads.array_fields import change_errors
 from rmctl.controllers.workloads.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.workloads.service_jobs import expand_service, in_service, template_name

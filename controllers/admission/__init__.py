@@ -1,0 +1,1 @@
+"""Checks that a spec must pass before it is stored, and that involve other resources."""
