@@ -47,7 +47,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud
-from rmctl.controllers.providers.messages import MailServer, MessageDriver
+from rmctl.controllers.providers.message_delivery import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.providers.messages import Undelivered, check_address, connect_to_first
+from rmctl.controllers.providers.message_delivery import Undelivered, check_address, connect_to_first
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.mail_server import Inbox, a_mail_server
 from tests.support.waiting import until

@@ -21,7 +21,7 @@ import pytest
 from rmctl.controllers.kinds.alert.controller import AlertController
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers import git_worktrees, github
-from rmctl.controllers.providers.messages import MailServer, MessageDriver
+from rmctl.controllers.providers.message_delivery import MailServer, MessageDriver
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.message_requests import PROVIDER, SEND
+from rmctl.controllers.providers.message_effect import PROVIDER, SEND
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Unknown
 

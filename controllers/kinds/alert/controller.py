@@ -19,8 +19,8 @@ from rmctl.controllers.kinds.alert.updates import (
     with_clearing,
     with_outcome,
 )
-from rmctl.controllers.message_requests import send
 from rmctl.controllers.messages import counted
+from rmctl.controllers.providers.message_effect import send
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition

@@ -24,8 +24,8 @@ from weakref import WeakValueDictionary
 import structlog
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.message_requests import PROVIDER, SEND
 from rmctl.controllers.providers.hook_formats import ROUTING_KEY_LENGTH, BadRoutingKey, requests_for
+from rmctl.controllers.providers.message_effect import PROVIDER, SEND
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document
