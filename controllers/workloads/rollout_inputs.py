@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State
-from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration

@@ -9,7 +9,6 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
     after,
-    colocation,
     cron,
     delisting,
     exits,
@@ -18,7 +17,6 @@ from rmctl.controllers.kinds.job import (
     holders,
     launches,
     leaving,
-    moves,
     permits,
     placement,
     ready_lists,
@@ -33,6 +31,8 @@ from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
+from rmctl.controllers.kinds.job.moves import colocation
+from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.view import JobView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches

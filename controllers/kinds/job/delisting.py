@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from rmctl.controllers.kinds.job import instances, move_steps, permits
+from rmctl.controllers.kinds.job import instances, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.conditions import Condition, condition
@@ -119,9 +120,9 @@ def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> 
     stop = next((stop for stop in builder.status.pending_stops if stop.instance == move.source), None)
     if stop is None and move.source not in before:
         return builder
-    deadline = move_steps.step_now(builder, move.phase).deadline if stop is None else None
+    deadline = move_record.step_now(builder, move.phase).deadline if stop is None else None
     steps = (*move.steps[:-1], move.steps[-1].model_copy(update={"deadline": deadline}))
-    return move_steps.with_fields(builder, steps=steps, reason="" if stop is None else _explain(stop))
+    return move_record.with_fields(builder, steps=steps, reason="" if stop is None else _explain(stop))
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:

@@ -7,11 +7,12 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job import colocation, holders, instances, launches, messages, queueing, replica, running
+from rmctl.controllers.kinds.job import holders, instances, launches, messages, queueing, replica, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.idle import decide_if_idle
 from rmctl.controllers.kinds.job.messages import display_name
+from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.placer import (
     RECORDED_FIELDS,
     claim_for,

@@ -5,20 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import (
-    addresses,
-    after,
-    colocation,
-    cron,
-    effects,
-    gang,
-    instances,
-    launches,
-    replica,
-    start_order,
-)
+from rmctl.controllers.kinds.job import addresses, after, cron, effects, gang, instances, launches, replica, start_order
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
+from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition

@@ -6,16 +6,14 @@ job, and covers only dependencies that can still become ready: the job was runni
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, move_steps, replica
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job import instances, replica
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import NODE_CAUSES
-from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
-from rmctl.resources.records.messages import NOT_READY
 
 OWN_CAUSES: frozenset[ExitCause] = frozenset({*FAILURE_CAUSES, "internalError", "timeLimit"})
 """The exit causes that concern a single job rather than its node."""
@@ -70,32 +68,3 @@ def wait(builder: DecisionBuilder, node: str, awaited: Job, *, cite: Event | Non
     ready = condition("Ready", False, "WaitingForJob", f"is assigned to {node} and {describe(awaited)}")
     placed = builder.with_status(address=builder.view.node(node).address or None)
     return placed.report(ready, placed_on=node, next_reconcile=builder.now + replica.RECHECK_SECONDS, cite=cite)
-
-
-def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
-    """Keep the wait from using up the move's timeout, or from holding the move open indefinitely.
-
-    The timeout starts again when the job is allowed to start, and while its dependency is still moving to the node. If
-    it expires anyway, the move ends and discards its prepared instance. The job then waits like any other placed job,
-    so it can be stopped, updated or drained.
-    """
-    move = move_steps.current_move(builder)
-    if not builder.view.replica_dependencies or move.phase != "startingTarget" or move.strategy != "stopThenStart":
-        return builder
-    if builder.job.deleting or instances.parse_id(builder.wanted).begin_key in builder.view.effects:
-        return builder
-    node = move.target_node or ""
-    awaited = find_awaited(builder, node)
-    if awaited is None:
-        return builder if replica.find_straggler(builder, node) else move_steps.restart_timeout(builder)
-    if builder.job.spec.active and not builder.outdated and not is_draining_node(builder, node):
-        if not move_steps.is_timed_out(move, builder.now):
-            return builder
-        if _is_arriving(awaited, node):
-            return move_steps.restart_timeout(builder)
-    return move_steps.end(builder, "done", NOT_READY).with_status(attempt=builder.status.next_attempt)
-
-
-def _is_arriving(job: Job, node: str) -> bool:
-    move = job.status.move
-    return move is not None and move.target_node == node and is_committed(move.strategy, move.phase)

@@ -1,7 +1,7 @@
 """Moves a job to another node, for a migration or for an update with `overlap`.
 
 The move's entire state is stored in the job's status. `advance` runs at the start of each reconcile and steps through
-the phases in `move_rules` as far as it can. Once the old instance (the source) is to be stopped, the new one (the
+the phases in `move_phases` as far as it can. Once the old instance (the source) is to be stopped, the new one (the
 target) becomes the desired instance. The remaining reconcile steps then stop the source and report the target's status.
 """
 
@@ -10,17 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import (
-    colocation,
-    effects,
-    instances,
-    messages,
-    move_start,
-    move_steps,
-    permits,
-    replica,
-    start_order,
-)
+from rmctl.controllers.kinds.job import effects, instances, messages, permits, replica, start_order
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -31,6 +21,9 @@ from rmctl.controllers.kinds.job.instances import (
     StartRefused,
     StartSent,
 )
+from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
+from rmctl.controllers.kinds.job.moves import record as move_record
+from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.recovery import (
     FAILURE,
     RULES,
@@ -71,11 +64,11 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.active_move is not None:  # once this move is over, the next may begin
         builder = move_start.reject_other_migrations(builder)
     builder = move_start.abandon_unusable_target(builder)
-    if move_steps.phase_of(builder) in ("pending", "placing"):
+    if move_record.phase_of(builder) in ("pending", "placing"):
         builder = move_start.find_target(builder)
-    if move_steps.phase_of(builder) in ("pending", "placing"):
+    if move_record.phase_of(builder) in ("pending", "placing"):
         return builder
-    return _advance_phases(start_order.pace_move(builder))
+    return _advance_phases(dependency_wait.pace_move(builder))
 
 
 def is_past_point_of_no_return(builder: DecisionBuilder) -> bool:
@@ -94,7 +87,7 @@ def is_between_instances(builder: DecisionBuilder) -> bool:
 
 def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
     """Report the status of a job that is between its old and new instances."""
-    move = move_steps.current_move(builder)
+    move = move_record.current_move(builder)
     source = builder.states.get(move.source)
     if move.phase == "stoppingSource":
         message = f"is stopping on {move.source_node} and will then start on {move.target_node}"
@@ -116,7 +109,7 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the move's old instance if it must be killed because it has not stopped within its grace period."""
     move = builder.active_move
-    late = move is not None and move.phase == "stoppingSource" and move_steps.is_timed_out(move, builder.now)
+    late = move is not None and move.phase == "stoppingSource" and move_record.is_timed_out(move, builder.now)
     return frozenset({move.source}) if move is not None and late else frozenset()
 
 
@@ -155,7 +148,7 @@ def _as_moving(ready: Condition, progress: str) -> Condition:
 def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
     """Advance through as many phases as possible, and issue the commands for the phase reached."""
     while True:
-        move = move_steps.current_move(builder)
+        move = move_record.current_move(builder)
         observed = _observe_move(builder, move)
         phase, reason = move_phases.next_phase(move.strategy, move.phase, observed)
         if phase == move.phase:
@@ -169,7 +162,7 @@ def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
         if phase in ("aborted", "lost"):
             builder = _fail(builder, phase, reason, observed)
         else:
-            builder = move_steps.end(builder, phase, reason) if phase == "done" else move_steps.enter(builder, phase)
+            builder = move_record.end(builder, phase, reason) if phase == "done" else move_record.enter(builder, phase)
 
 
 def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBuilder, bool]:
@@ -178,9 +171,9 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
     A disruptive phase requires all co-located jobs to be ready. Leaving `preparing` also requires a disruption permit
     and a move slot.
     """
-    move = move_steps.current_move(builder)
+    move = move_record.current_move(builder)
     if phase in ("cutover", "stoppingSource"):
-        builder = move_steps.with_fields(builder, ready=True)
+        builder = move_record.with_fields(builder, ready=True)
         if not colocation.may_enter(builder, move, phase):
             return builder, False
     if move.phase == "preparing":
@@ -198,12 +191,12 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
     if move.phase == "startingTarget" and (reason := _describe_replica_wait(builder, move)):
         waiting = builder.requeue_at(builder.now + replica.RECHECK_SECONDS)
-        return move_steps.with_fields(waiting, reason=reason)
+        return move_record.with_fields(waiting, reason=reason)
     machine = builder.view.node(move.target_node or "").machine
     if machine:
-        return move_steps.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
+        return move_record.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
     error = state.record.error if isinstance(state, StartSent) and delayed else None
-    return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
+    return move_record.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
 
 
 def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
@@ -217,7 +210,7 @@ def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:
     """End a failed move. An update is not retried if the new instance itself failed."""
-    move = move_steps.current_move(builder)
+    move = move_record.current_move(builder)
     target = builder.states.get(move.target or "")
     refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
     if isinstance(target, StartRefused) and not refused and observed.abort:  # the abort cancelled the command
@@ -233,7 +226,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
     crashed = isinstance(target, Exited) and RULES[LastExit.of(target.row).cause] is FAILURE
     if move.is_replacement and phase == "aborted" and (refused or crashed or observed.late):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
-    return move_steps.end(builder, phase, reason)
+    return move_record.end(builder, phase, reason)
 
 
 def _starts_of_target(builder: DecisionBuilder, move: Move) -> list[EffectRecord]:
@@ -261,7 +254,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         target=_target_state(builder, move),
         paused=pause is not None and pause.state == "applied",
         booting=_is_booting(builder, move),
-        late=move_steps.is_timed_out(move, builder.now),
+        late=move_record.is_timed_out(move, builder.now),
         abort=_handover_rejection(builder, move) or ("" if follows else _abort_reason(builder, move)),
     )
 
@@ -288,7 +281,7 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
     The disruption budget is checked again for a job with co-located jobs. Even an overlapping move may interrupt them,
     and their peers may have failed since the permit was acquired.
     """
-    reason = move_steps.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
+    reason = move_record.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
     if not reason and replica.data_node(builder) == move.source_node:
         return f"its replica has stored data on {move.source_node}"
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":

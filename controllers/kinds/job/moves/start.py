@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import colocation, exits, instances, launches, move_steps, permits, queueing
+from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
+from rmctl.controllers.kinds.job.moves import colocation
+from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
@@ -32,7 +34,7 @@ def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionB
     spec = builder.job.spec
     strategy = spec.migration_strategy if spec.network else migration.spec.strategy or spec.migration_strategy
     move = Move(
-        migration=migration.name, number=number, strategy=strategy, steps=(move_steps.step_now(builder, "pending"),)
+        migration=migration.name, number=number, strategy=strategy, steps=(move_record.step_now(builder, "pending"),)
     )
     return builder.with_status(move=move, moves_made=number, migration=migration.name)
 
@@ -47,7 +49,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
         migration="",
         number=status.moves_made + 1,
         strategy=strategy,
-        steps=(move_steps.step_now(builder, "placing"),),
+        steps=(move_record.step_now(builder, "placing"),),
         source=claim.instance,
         source_node=claim.node,
         fingerprint=run_fingerprint(builder.job.spec),
@@ -59,38 +61,38 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
 
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
     """Reject the job's other migrations, since only one move can run at a time. Rejections are stored in its status."""
-    move = move_steps.current_move(builder)
+    move = move_record.current_move(builder)
     others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.is_finished)
     added = tuple(name for name in others if name not in move.refused)
     if not added or move.is_replacement:
         return builder
     refs = tuple(Ref("migration", name, builder.job.project) for name in added)
-    return move_steps.with_fields(builder, refused=(*move.refused, *added)).adding(enqueue=refs)
+    return move_record.with_fields(builder, refused=(*move.refused, *added)).adding(enqueue=refs)
 
 
 def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     """Allocate capacity on a target node, unless the move is blocked and might hold that capacity indefinitely."""
-    move = move_steps.current_move(builder)
-    abort_reason = move_steps.abort_reason(builder)
+    move = move_record.current_move(builder)
+    abort_reason = move_record.abort_reason(builder)
     if abort_reason:
-        return move_steps.end(builder, "aborted", abort_reason)
+        return move_record.end(builder, "aborted", abort_reason)
     state = builder.wanted_state
     if state is None or isinstance(state, ENDED):
-        return move_steps.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
+        return move_record.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
-        return move_steps.with_fields(builder, reason="is waiting for the job to start")
-    builder = move_steps.with_fields(builder, source=builder.wanted, source_node=state.row.node)
+        return move_record.with_fields(builder, reason="is waiting for the job to start")
+    builder = move_record.with_fields(builder, source=builder.wanted, source_node=state.row.node)
     verdict = permits.check(builder, request_of(builder))
     if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):
         return _wait_without_target(builder, verdict)
     if move.phase == "pending":
-        builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
+        builder = move_record.enter(move_record.with_fields(builder, reason=""), "placing")
     target = _claim_target(builder)
     if not isinstance(target, str):
         return target
-    if move_steps.is_timed_out(move_steps.current_move(builder), builder.now):
-        return move_steps.end(builder, "aborted", f"no target node: {target}")
-    return move_steps.with_fields(builder, reason=f"is waiting for a node: {target}")
+    if move_record.is_timed_out(move_record.current_move(builder), builder.now):
+        return move_record.end(builder, "aborted", f"no target node: {target}")
+    return move_record.with_fields(builder, reason=f"is waiting for a node: {target}")
 
 
 def may_wait_indefinitely(verdict: Wait) -> bool:
@@ -99,29 +101,29 @@ def may_wait_indefinitely(verdict: Wait) -> bool:
 
 
 def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBuilder:
-    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
+    move, migration = move_record.current_move(builder), move_record.migration_of(builder)
     reason = explain(verdict, "update" if move.is_replacement else "move")
     if move.is_replacement:  # the update starts a new move once it is allowed to
-        return move_steps.end(builder, "aborted", reason)
+        return move_record.end(builder, "aborted", reason)
     if verdict.reason == "RunningToCompletion" and verdict.job.uid == builder.job.uid:
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
-            return move_steps.end(builder, "aborted", reason)
-        builder = move_steps.end(builder, "aborted", "a run-to-completion job cannot move, so it was evicted instead")
+            return move_record.end(builder, "aborted", reason)
+        builder = move_record.end(builder, "aborted", "a run-to-completion job cannot move, so it was evicted instead")
         evicted = permits.override(builder, "eviction")
         evicted = exits.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
         return evicted.with_status(
             excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=MOVING_AWAY
         )
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
-    if verdict.reason == "LastReady" and not is_starting and move_steps.has_exceeded_placing_timeout(builder):
-        return move_steps.end(builder, "aborted", reason)
-    builder = builder if move.phase == "pending" else move_steps.start_over(builder)
-    return move_steps.with_fields(permits.wait(builder, "move", verdict), reason=f"is waiting: {reason}")
+    if verdict.reason == "LastReady" and not is_starting and move_record.has_exceeded_placing_timeout(builder):
+        return move_record.end(builder, "aborted", reason)
+    builder = builder if move.phase == "pending" else move_record.start_over(builder)
+    return move_record.with_fields(permits.wait(builder, "move", verdict), reason=f"is waiting: {reason}")
 
 
 def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     """Schedule the new instance like a pending job, on any node but the source. On failure, return the reason."""
-    job, view, move = builder.job, builder.view, move_steps.current_move(builder)
+    job, view, move = builder.job, builder.view, move_record.current_move(builder)
     if view.pool is None:
         return missing_pool(job.spec.pool, "bundle")
     if builder.facts.conflicts:
@@ -140,7 +142,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
         claims=(Reserve(claim_for(builder, placed, str(instance)), assignment.request.labels),),
         events=(placement_event(placed, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
     )
-    builder = move_steps.with_fields(
+    builder = move_record.with_fields(
         builder.with_status(issued=instance.attempt),
         target=str(instance),
         target_node=placed.node,
@@ -150,7 +152,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     )
     node, tier = view.fleet.node(placed.node), view.pool.spec.tier(placed.tier)
     boot_seconds = tier.provision_timeout_seconds if tier is not None and (node is None or not node.booted) else 0.0
-    return move_steps.enter(builder, "preparing", extra_seconds=boot_seconds)
+    return move_record.enter(builder, "preparing", extra_seconds=boot_seconds)
 
 
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
@@ -161,7 +163,7 @@ def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
     job, view = builder.job, builder.view
     owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in colocation.colocated_jobs(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
-    nodes = map(view.fleet.node, (move_steps.current_move(builder).source_node, *sorted(names)))
+    nodes = map(view.fleet.node, (move_record.current_move(builder).source_node, *sorted(names)))
     left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
     return list(
         dict.fromkeys((*left, *(claim.allocation_id for claim in builder.claims if isinstance(claim, Release))))
@@ -169,7 +171,7 @@ def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
 
 
 def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView) -> Assignment | str:
-    source, migration = move_steps.current_move(builder).source_node, move_steps.migration_of(builder)
+    source, migration = move_record.current_move(builder).source_node, move_record.migration_of(builder)
     excluded = {**builder.facts.excluded, source: MOVING_AWAY}
     request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
     if request.pin is not None:
@@ -197,7 +199,7 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     A move also restarts when a newly launched target reports its devices, so that the allocation refers to the actual
     devices instead of the planned ones.
     """
-    move = move_steps.current_move(builder)
+    move = move_record.current_move(builder)
     if move.phase != "preparing":
         return builder
     claim = next((claim for claim in builder.view.allocations if claim.instance == move.target), None)
@@ -205,7 +207,7 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     if claim is not None:
         problem = _launch_problem(builder, claim.node)
         if problem or launches.has_reported_devices(builder, claim):
-            return move_steps.start_over(builder).adding(
+            return move_record.start_over(builder).adding(
                 claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
                 events=(Event("JobUpdated", f"cannot move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
@@ -213,9 +215,9 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     verdict = permits.check(builder, request_of(builder))
     if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):
-        return move_steps.start_over(builder)
+        return move_record.start_over(builder)
     is_target_drained = not move.is_replacement and is_draining_node(builder, move.target_node or "")
-    return move_steps.start_over(builder) if is_target_drained else builder
+    return move_record.start_over(builder) if is_target_drained else builder
 
 
 def _launch_problem(builder: DecisionBuilder, name: str) -> str:
@@ -231,22 +233,22 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
 
     Returns the builder and whether the move may proceed. A move that is part of an update needs no slot.
     """
-    move, request = move_steps.current_move(builder), request_of(builder)
+    move, request = move_record.current_move(builder), request_of(builder)
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait):
         waiting = permits.wait(builder, request.cause, verdict)
-        return move_steps.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
+        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
     if not move.is_replacement:
-        slot, limit = _slot(builder), move_steps.disruption_of(builder).max_moving
+        slot, limit = _slot(builder), move_record.disruption_of(builder).max_moving
         others = [other for other in builder.view.slots if other.uid != slot.uid]
         moving = sum(other.taken and not other.exempt and other.pool == slot.pool for other in others)
         if moving >= limit and not slot.exempt:
             jobs = f"{counted(moving, 'job')} in pool {slot.pool} {'is' if moving == 1 else 'are'} moving"
             queued = builder if len(others) < len(builder.view.slots) else builder.adding(guards=(TakeSlot(slot),))
             reason = f"is waiting for its turn: {jobs}, and the limit is {limit}"
-            return move_steps.with_fields(queued, reason=reason), False
+            return move_record.with_fields(queued, reason=reason), False
         builder = builder.adding(guards=(TakeSlot(slot, limit),))
-    return move_steps.with_fields(permits.take(builder, request.cause, verdict), reason=""), True
+    return move_record.with_fields(permits.take(builder, request.cause, verdict), reason=""), True
 
 
 def request_of(builder: DecisionBuilder) -> Request:
@@ -254,7 +256,7 @@ def request_of(builder: DecisionBuilder) -> Request:
 
     If a co-located job has already left, this job follows without waiting, since that job's permit covered the group.
     """
-    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
+    move, migration = move_record.current_move(builder), move_record.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy == "overlap")
     if colocation.have_left(builder, move):
@@ -269,6 +271,6 @@ def _slot(builder: DecisionBuilder) -> MoveSlot:
     job, spec = builder.job, builder.job.spec
     colocated = {mate.ref for mate in colocation.colocated_jobs(builder)}
     grouped = any(slot.taken and slot.job in colocated for slot in builder.view.slots)
-    exempt = grouped or move_steps.current_move(builder).source_node in builder.view.urgent
-    exempt = exempt or colocation.have_left(builder, move_steps.current_move(builder))
+    exempt = grouped or move_record.current_move(builder).source_node in builder.view.urgent
+    exempt = exempt or colocation.have_left(builder, move_record.current_move(builder))
     return MoveSlot(job.uid, job.ref, spec.bundle, spec.role, spec.pool, exempt)

@@ -1,0 +1,1 @@
+"""Moves a job to another node, for a migration or for an update with `overlap`."""

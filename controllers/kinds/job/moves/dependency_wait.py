@@ -1,0 +1,40 @@
+"""Keeps a move's timeout from running while the job waits for its replica's dependencies to become ready."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job import instances, replica
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.moves import record as move_record
+from rmctl.controllers.kinds.job.start_order import find_awaited
+from rmctl.controllers.workloads.move_phases import is_committed
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.messages import NOT_READY
+
+
+def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
+    """Keep the wait from using up the move's timeout, or from holding the move open indefinitely.
+
+    The timeout starts again when the job is allowed to start, and while its dependency is still moving to the node. If
+    it expires anyway, the move ends and discards its prepared instance. The job then waits like any other placed job,
+    so it can be stopped, updated or drained.
+    """
+    move = move_record.current_move(builder)
+    if not builder.view.replica_dependencies or move.phase != "startingTarget" or move.strategy != "stopThenStart":
+        return builder
+    if builder.job.deleting or instances.parse_id(builder.wanted).begin_key in builder.view.effects:
+        return builder
+    node = move.target_node or ""
+    awaited = find_awaited(builder, node)
+    if awaited is None:
+        return builder if replica.find_straggler(builder, node) else move_record.restart_timeout(builder)
+    if builder.job.spec.active and not builder.outdated and not is_draining_node(builder, node):
+        if not move_record.is_timed_out(move, builder.now):
+            return builder
+        if _is_arriving(awaited, node):
+            return move_record.restart_timeout(builder)
+    return move_record.end(builder, "done", NOT_READY).with_status(attempt=builder.status.next_attempt)
+
+
+def _is_arriving(job: Job, node: str) -> bool:
+    move = job.status.move
+    return move is not None and move.target_node == node and is_committed(move.strategy, move.phase)
