@@ -12,8 +12,6 @@ from rmctl.controllers.kinds.job import (
     cron,
     delisting,
     exits,
-    gang,
-    gang_placement,
     holders,
     launches,
     leaving,
@@ -30,6 +28,8 @@ from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.gang import attempts as gang
+from rmctl.controllers.kinds.job.gang import placement as gang_placement
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rmctl.controllers.kinds.job import gang
+from rmctl.controllers.kinds.job import ranks
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.placement_requests import asks_of
@@ -29,7 +29,7 @@ def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     job, now = builder.job, builder.now
     if not builder.view.unbooked or builder.ended_claims or is_restarting(job.spec, builder.status):
         return None
-    members = gang.other_members(builder) if gang.is_member(builder) else ()
+    members = ranks.other_members(builder) if ranks.is_member(builder) else ()
     if any(member.status.owes_restart or member.status.node for member in members):
         return None
     reservation = find_awaited(builder.view.unbooked, job.spec, now)

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, after, cron, effects, gang, instances, launches, replica, start_order
+from rmctl.controllers.kinds.job import (
+    addresses,
+    after,
+    cron,
+    effects,
+    instances,
+    launches,
+    ranks,
+    replica,
+    start_order,
+)
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.moves import colocation
@@ -115,10 +125,10 @@ def issue_start(
         return start_order.wait(builder, node, awaited, cite=cite)
     if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
-    if gang.is_member(builder) and (missing := gang.describe_missing_addresses(builder)):
+    if ranks.is_member(builder) and (missing := ranks.describe_missing_addresses(builder)):
         return builder.report(_starting(f"is assigned to {node} and {missing}"), placed_on=node, cite=cite)
     instance = instances.parse_id(builder.wanted)
-    leader = gang.leader_of(builder) if gang.is_member(builder) else None
+    leader = ranks.leader_of(builder) if ranks.is_member(builder) else None
     effect = effects.start(
         builder.job, instance, node, tuple(devices), builder.status.gpu_index, status=planned, leader=leader
     )

@@ -2,7 +2,7 @@
 
 Each member is a job with its own reconciles, and reads the other members' statuses. Whatever ends a member's instance
 advances its attempt number. The others then adopt that number, which stops their instances. Rank 0 places an attempt
-once every member has joined it (see gang_placement.py), and the processes start once every member is prepared.
+once every member has joined it (see placement.py), and the processes start once every member is prepared.
 """
 
 from __future__ import annotations
@@ -11,44 +11,23 @@ from rmctl.controllers.kinds.job import effects, exits, instances, launches, mes
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
 from rmctl.controllers.kinds.job.placer import with_placement
+from rmctl.controllers.kinds.job.ranks import (
+    PLACED_STAGES,
+    is_member,
+    other_members,
+    others_in_run,
+    stage_of,
+)
 from rmctl.controllers.kinds.job.recovery import mark_failed, recent_restarts, restart_limit, without_verdict
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
 from rmctl.resources.kinds.job_gang import GangStage
-from rmctl.resources.kinds.job_references import Place, first_port
 from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.substitution import NODE_ADDRESS
 from rmctl.resources.values import changed
-
-PLACED_STAGES: tuple[GangStage, ...] = ("placed", "prepared")
-
-
-def is_member(builder: DecisionBuilder) -> bool:
-    """Return True if the job's current run is part of a gang."""
-    return builder.status.gang is not None and builder.job.spec.gang_size is not None
-
-
-def other_members(builder: DecisionBuilder) -> list[Job]:
-    """Return the other jobs that have begun a run in this gang, by rank."""
-    entry = builder.job.spec.entry
-    others = (job for job in builder.view.sibling_jobs if job.spec.entry == entry and not job.deleting)
-    return sorted((job for job in others if job.status.gang is not None), key=lambda job: job.spec.member)
-
-
-def _others_in_run(builder: DecisionBuilder) -> list[Job]:
-    """Like `other_members`, but without those added by a higher `count`, which wait for the next run."""
-    assert builder.status.gang is not None
-    size = builder.status.gang.size
-    return [other for other in other_members(builder) if other.spec.member <= size]
-
-
-def stage_of(status: JobStatus) -> GangStage:
-    """Return the stage that a member has reached in its current attempt."""
-    return "waiting" if status.gang is None or status.gang.attempt != status.attempt else status.gang.stage
 
 
 def with_stage(builder: DecisionBuilder, stage: GangStage) -> DecisionBuilder:
@@ -87,7 +66,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 def _has_lost_members(builder: DecisionBuilder) -> bool:
     """Return True if a member of the placed attempt has been deleted, because `count` was lowered."""
     assert builder.status.gang is not None
-    return builder.wanted_claim is not None and len(_others_in_run(builder)) < builder.status.gang.size - 1
+    return builder.wanted_claim is not None and len(others_in_run(builder)) < builder.status.gang.size - 1
 
 
 def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
@@ -168,30 +147,6 @@ def _reservation(node: NodeView | None, claim: Allocation) -> TakenFrom | None:
     return TakenFrom(name=name, uid=claim.inside, until=claim.ends_at)
 
 
-def describe_missing_addresses(builder: DecisionBuilder) -> str:
-    """Describe what a placed member needs before it can be prepared, or return an empty string.
-
-    A process cannot be given new addresses later, so references to other members must be up to date first.
-    """
-    known = {place.job: place.node for places in builder.job.spec.peers.values() for place in places}
-    for other in _others_in_run(builder):
-        name, status = messages.display_name(other), other.status
-        is_placed = status.attempt == builder.status.attempt and stage_of(status) in PLACED_STAGES
-        lacks_address = other.spec.rank == 0 and not status.address
-        if not is_placed or lacks_address or known.get(name, status.node) != status.node:
-            return f"is waiting for the address of {name}"
-    return ""
-
-
-def leader_of(builder: DecisionBuilder) -> Place:
-    """Return rank 0's endpoint. Rank 0 itself gets a reference that its node fills in."""
-    leader = next(job for job in (builder.job, *other_members(builder)) if job.spec.rank == 0)
-    address = f"${{{NODE_ADDRESS}}}" if leader is builder.job else leader.status.address or ""
-    return Place(
-        job=messages.display_name(leader), address=address, port=first_port(leader.spec.requirements.reachable_ports())
-    )
-
-
 def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     """Start the prepared instance once every member's instance is prepared."""
     if not is_member(builder):
@@ -202,7 +157,7 @@ def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     if instance.begin_key in builder.view.effects:
         return builder
     builder = with_stage(builder, "prepared")
-    late = next((other for other in _others_in_run(builder) if stage_of(other.status) != "prepared"), None)
+    late = next((other for other in others_in_run(builder) if stage_of(other.status) != "prepared"), None)
     if late is None:
         return builder.adding(effects=(effects.begin(builder.job, instance, claim.node),))
     if builder.view.node(claim.node).silent:

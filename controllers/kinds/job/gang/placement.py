@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job import gang, instances, launches, placement, queueing, running
+from rmctl.controllers.kinds.job import instances, launches, placement, queueing, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
+from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.messages import display_name, with_never_fits
 from rmctl.controllers.kinds.job.placer import claim_for, placement_event, placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals

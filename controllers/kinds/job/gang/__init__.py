@@ -1,0 +1,1 @@
+"""Gangs: jobs that are placed, started and restarted together."""
