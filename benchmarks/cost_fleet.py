@@ -16,12 +16,12 @@ from rmctl.api.agents.reports import Welcomed
 from rmctl.controllers.fleet import silence
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers.agent_commands import Command, StartJob
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines import audit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime import reconcile_loop, workers
+from rmctl.controllers.runtime import reconcile_loop, worker_pool
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -57,7 +57,7 @@ def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int) -> Outcom
     """
     with (
         patch.object(reconcile_loop, "POLL_SECONDS", HOUR),
-        patch.object(workers, "POLL_SECONDS", HOUR),
+        patch.object(worker_pool, "POLL_SECONDS", HOUR),
         patch.object(audit, "POLL_SECONDS", HOUR),
         patch.object(silence, "CHECK_SECONDS", HOUR),
         closing(Scheduler(seed, drift=0.0)) as scheduler,

@@ -19,9 +19,9 @@ from rmctl.api.agents.reports import Report
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, ReconcileLoop
 from rmctl.resources.names import Ref

@@ -12,7 +12,7 @@ from benchmarks import lost, one_thread
 from benchmarks.floor import Floor, measure_floor
 from benchmarks.results import Result
 from benchmarks.served import Burst, Restart, run_in_subprocess, served
-from rmctl.controllers.kinds.node.lifecycle import HEALTHY_POLL_SECONDS
+from rmctl.controllers.kinds.node.phases import HEALTHY_POLL_SECONDS
 
 ROUNDS = 3
 SMALL_VCPU, VCPU = 1.0, 6.0

@@ -21,7 +21,7 @@ from rmctl.api.agents.service import MAX_MESSAGE_BYTES
 from rmctl.api.certificate_authority import SERVER_NAME
 from rmctl.api.listeners import listener
 from rmctl.controllers.providers.agent_commands import Command, ExecJob, ReadOutput
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
 from rmctl.store.cluster import servers, streams

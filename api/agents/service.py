@@ -44,7 +44,7 @@ from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
 from rmctl.controllers.providers.agent_commands import Command, ForgetJob
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.records.task_report import SlotProgress

@@ -13,7 +13,7 @@ from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.cli.server.sockets import WILDCARD_ADDRESSES
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership

@@ -31,7 +31,7 @@ from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.bundle_change import fleet_after
@@ -43,7 +43,7 @@ from rmctl.controllers.planning.service_preview import preview_service
 from rmctl.controllers.planning.spares_preview import plan_spares
 from rmctl.controllers.plugins.host import PluginHost as Plugins
 from rmctl.controllers.providers.agent_commands import Command
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.resources.canonical_json import Document
 

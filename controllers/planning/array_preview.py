@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job.array.placing import further_slot_request
+from rmctl.controllers.kinds.job.array.placement import further_slot_request
 from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.planned_fleet import PlannedFleet

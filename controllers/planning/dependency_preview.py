@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job.holders import find_awaited, is_restarting
+from rmctl.controllers.kinds.job.reservation_wait import find_awaited, is_restarting
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, is_address_used_elsewhere
 from rmctl.controllers.workloads.expansion import ExpectedJob

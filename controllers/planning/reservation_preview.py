@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.reservation import queueing
-from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, find_victims, occupied
-from rmctl.controllers.kinds.reservation.requests import (
+from rmctl.controllers.kinds.reservation.bookings import (
     TOO_LATE,
     allocation,
     claims_inside,
@@ -16,6 +15,7 @@ from rmctl.controllers.kinds.reservation.requests import (
     policy_for,
     unschedulable_message,
 )
+from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, find_victims, occupied
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.queue_preview import enqueue, reservation_turn

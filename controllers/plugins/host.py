@@ -11,8 +11,8 @@ from typing import NamedTuple, TypeVar
 import structlog
 
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage
+from rmctl.controllers.plugins.child_process import PluginProcess
 from rmctl.controllers.plugins.loading import sources
-from rmctl.controllers.plugins.process import PluginProcess
 from rmctl.controllers.plugins.protocol import (
     Admit,
     AskAboutNode,

@@ -13,8 +13,8 @@ from typing import Any
 
 from rmctl.controllers.definitions.ipc.channel import Channel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
+from rmctl.controllers.plugins.child_process import CHILD_ONLY_VARIABLES
 from rmctl.controllers.plugins.loading import load, sources
-from rmctl.controllers.plugins.process import CHILD_ONLY_VARIABLES
 from rmctl.controllers.plugins.protocol import (
     Admit,
     AskAboutNode,

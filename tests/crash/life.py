@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.driver import EffectDriver

@@ -9,7 +9,7 @@ from collections import deque
 
 from rmctl.api.agents.messages import Hello
 from rmctl.controllers.providers.agent_commands import Command
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.records.agent_report import Driver, Inventory
 from rmctl.store import effects
 from rmctl.store.store import Store

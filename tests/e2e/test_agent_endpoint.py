@@ -20,7 +20,7 @@ from rmctl.api.listeners import InvalidListenAddress
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.providers.agent_commands import StopJob
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.records.effect import Applied, Unknown
 from rmctl.store.auth import node_credentials
 from tests.support.agent_world import World, a_world

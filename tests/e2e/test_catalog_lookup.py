@@ -10,7 +10,7 @@ import pytest
 from rmctl.cli.server.clouds import catalog_sources
 from rmctl.controllers.cloud.catalog_report import problems_of
 from rmctl.controllers.cloud.instance_types import obstacle_of, shapes_of
-from rmctl.controllers.providers.machines.catalog_lookup import look_up, merge
+from rmctl.controllers.providers.machines.catalog_fetch import look_up, merge
 from rmctl.resources.kinds.pool import GpuShape, InstanceShape, Tier
 from rmctl.resources.tier_catalog import Offering, TierCatalog, query_of
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, ZONES, CatalogEc2, CatalogOci, denied

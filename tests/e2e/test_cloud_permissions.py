@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rmctl.controllers.cloud.provider_requests import terminate_effect
 from rmctl.controllers.providers.machines.aws_catalog import STOCK_PARAMETERS, AwsCatalog
-from rmctl.controllers.providers.machines.catalog_lookup import look_up
+from rmctl.controllers.providers.machines.catalog_fetch import look_up
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.oci_catalog import STOCK_SYSTEMS
 from rmctl.resources.kinds.pool import LaunchTemplate, Machine, RootVolume

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits, reap
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, reap
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.store import queue, resources
 from tests.support.definition_host import HEAD, HostHarness, a_host_harness, has_exited

@@ -17,7 +17,7 @@ from rmctl.api.agents.service import build
 from rmctl.api.http import roles
 from rmctl.api.proto import agent_pb2
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.store.auth import api_tokens, node_credentials
 from rmctl.store.store import Store
 from tests.support.http_serving import API, ApiServer, a_document, serving

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner.dev_session import serve
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected
 from rmctl.controllers.runtime.environment import Threads

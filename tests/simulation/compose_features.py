@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from rmctl.controllers.kinds.node.lifecycle import LOST_ANNOTATION
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref

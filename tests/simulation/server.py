@@ -12,7 +12,7 @@ from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
 from rmctl.api.agents.service import follow_servers, forget_command
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS

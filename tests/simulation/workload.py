@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.kinds.node import machine
-from rmctl.controllers.kinds.node.lifecycle import LOST_ANNOTATION
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref

@@ -27,7 +27,7 @@ from rmctl.agent.shim.processes import is_running, stat
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.agents.service import AgentService, forget_command
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
-from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.kinds.job import JobSpec

@@ -19,7 +19,7 @@ from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, TIER_TAG

@@ -20,7 +20,7 @@ from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.providers.machines.oci import Oci
 from rmctl.controllers.registry import WATCHES
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.store import effects, resources

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import conditions

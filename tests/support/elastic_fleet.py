@@ -21,7 +21,7 @@ from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver

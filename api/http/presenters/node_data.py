@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
-from rmctl.controllers.kinds.node.lifecycle import LOST_ANNOTATION
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.allocation import DRAINING

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.watching import FileWatch
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits, reap
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, reap
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected, RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler

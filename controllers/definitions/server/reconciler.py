@@ -26,7 +26,7 @@ from rmctl.controllers.runtime import pausing
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.outcomes import ExpectedFailure, LogFields, Outcomes, Stopped
-from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
+from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import Ref

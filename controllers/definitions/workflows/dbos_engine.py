@@ -15,7 +15,7 @@ import structlog
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess, reap
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess, reap
 from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, handle_step_request
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document

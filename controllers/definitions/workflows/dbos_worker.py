@@ -22,7 +22,7 @@ from dbos import error as dbos_errors
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.workflows.store_engine import run_workflow
 from rmctl.controllers.runtime.environment import Threads

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from rmctl.controllers.definitions.files.loading import source
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
-from rmctl.controllers.definitions.ipc.processes import RunnerProcess
+from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document

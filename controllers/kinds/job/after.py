@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted, Running
-from rmctl.controllers.kinds.job.recovery import mark_failed, without_verdict
+from rmctl.controllers.kinds.job.restart_policy import mark_failed, without_verdict
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.dependencies import (

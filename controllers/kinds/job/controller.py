@@ -11,16 +11,16 @@ from rmctl.controllers.kinds.job import (
     after,
     cron,
     delisting,
+    eviction,
     exits,
-    holders,
     launches,
-    leaving,
     permits,
     placement,
     ready_lists,
     reloading,
-    replica,
+    reservation_wait,
     running,
+    shared_node,
     stopping,
     updates,
 )
@@ -70,7 +70,7 @@ class JobController:
     watches = (
         Watches(Migration, _migrated_job, on=("spec",)),
         *after.WATCHES,
-        holders.WATCH,
+        reservation_wait.WATCH,
     )
     hooks = Hooks(removal=_drop_rows)
 
@@ -80,7 +80,7 @@ class JobController:
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
-        builder = moves.advance(replica.track_data(DecisionBuilder.of(resource, view, facts)))
+        builder = moves.advance(shared_node.track_data(DecisionBuilder.of(resource, view, facts)))
         if not resource.deleting and not moves.is_past_point_of_no_return(builder):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)
@@ -97,7 +97,7 @@ def permit_deletion(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
-    return stopping.request_stops(builder, kill=moves.killed_instances(builder) | leaving.killed_instances(builder))
+    return stopping.request_stops(builder, kill=moves.killed_instances(builder) | eviction.killed_instances(builder))
 
 
 def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
@@ -131,9 +131,9 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     cron.follow_schedule,
     addresses.restart_on_address_change,
     reloading.advance,
-    leaving.leave_failed_machine,
+    eviction.leave_failed_machine,
     launches.claim_reported_devices,
-    leaving.leave_drained_node,
+    eviction.leave_drained_node,
     colocation.follow,
 )
 """Steps that may replace or reload the desired instance.
@@ -142,7 +142,7 @@ Each step first checks whether the job may be disrupted. Updates run first, beca
 also picks up any address or file changes.
 """
 CONVERGE: tuple[Step, ...] = (
-    leaving.leave_ended_reservation,
+    eviction.leave_ended_reservation,
     cron.close_failed_run,
     updates.cancel_pulls,
     ready_lists.follow,

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from rmctl.controllers.kinds.job import messages, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import may_have_started
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, restart_limit
+from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, restart_limit
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions

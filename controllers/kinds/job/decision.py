@@ -8,7 +8,12 @@ from dataclasses import dataclass
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
-from rmctl.controllers.kinds.job.recovery import after_clock_change, recent_restarts, restart_limit, without_instance
+from rmctl.controllers.kinds.job.restart_policy import (
+    after_clock_change,
+    recent_restarts,
+    restart_limit,
+    without_instance,
+)
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import recovery
+from rmctl.controllers.kinds.job import restart_policy
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
-from rmctl.controllers.kinds.job.recovery import InstanceEnd, Recovery
+from rmctl.controllers.kinds.job.restart_policy import InstanceEnd, Recovery
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -23,7 +23,7 @@ def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState)
     if isinstance(state, StartRefused):
         image = builder.view.image_of_new_instance(claim.node, builder.now)
         return _apply_recovery(
-            builder, recovery.after_refusal(builder.job, builder.status, state.record, builder.now, image)
+            builder, restart_policy.after_refusal(builder.job, builder.status, state.record, builder.now, image)
         )
     end = _observed_end(builder, claim.node, state)
     if isinstance(state, Exited):
@@ -90,7 +90,7 @@ def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
 def _observed_end(builder: DecisionBuilder, node: str, state: InstanceState) -> InstanceEnd:
     match state:
         case Exited(row=row):
-            end = recovery.reported_end(row)
+            end = restart_policy.reported_end(row)
         case NodeLost():
             end = _unreported(builder, node, "nodeLost", f"lost with {node}")
         case _:
@@ -108,12 +108,12 @@ def _eviction(builder: DecisionBuilder, node: str) -> InstanceEnd:
 
 
 def _unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> InstanceEnd:
-    return recovery.unreported_end(builder.job, builder.status, node, cause, reason, builder.now)
+    return restart_policy.unreported_end(builder.job, builder.status, node, cause, reason, builder.now)
 
 
 def _recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
     return _apply_recovery(
-        builder, recovery.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
+        builder, restart_policy.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
     )
 
 

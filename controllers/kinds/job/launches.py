@@ -7,10 +7,10 @@ reports after booting.
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import AddNode
+from rmctl.controllers.kinds.job.allocation import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
-from rmctl.controllers.kinds.job.placer import placement_request
-from rmctl.controllers.kinds.job.recovery import FAILURE, LOSS, RULES
+from rmctl.controllers.kinds.job.restart_policy import FAILURE, LOSS, RULES
 from rmctl.controllers.scheduling.provisioner import Assignment
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection

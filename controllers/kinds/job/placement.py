@@ -7,13 +7,8 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job import holders, instances, launches, messages, queueing, replica, running
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
-from rmctl.controllers.kinds.job.idle import decide_if_idle
-from rmctl.controllers.kinds.job.messages import display_name
-from rmctl.controllers.kinds.job.moves import colocation
-from rmctl.controllers.kinds.job.placer import (
+from rmctl.controllers.kinds.job import instances, launches, messages, queueing, reservation_wait, running, shared_node
+from rmctl.controllers.kinds.job.allocation import (
     RECORDED_FIELDS,
     claim_for,
     placement_event,
@@ -21,7 +16,12 @@ from rmctl.controllers.kinds.job.placer import (
     reservation_of,
     with_placement,
 )
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
+from rmctl.controllers.kinds.job.idle import decide_if_idle
+from rmctl.controllers.kinds.job.messages import display_name
+from rmctl.controllers.kinds.job.moves import colocation
+from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.messages import counted, missing_pool, starting_over
@@ -119,7 +119,7 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return _wait_for_primary(builder)
     if (waiting := _wait_for_data(builder)) is not None:
         return waiting
-    if (waiting := holders.wait_for_reservation(builder)) is not None:
+    if (waiting := reservation_wait.wait_for_reservation(builder)) is not None:
         return waiting
     if schedule is not None:
         return schedule(_without_lost_data(builder), pool)
@@ -249,7 +249,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     provisioner = unlimited.for_job(builder.job, status, builder.now)
     policy = provisioner.policy
     departure = colocation.plan_departure(builder, policy)
-    left_behind = dict.fromkeys((*departure.claims, *replica.stale_claims(builder)))
+    left_behind = dict.fromkeys((*departure.claims, *shared_node.stale_claims(builder)))
     without = [*(claim.id for claim in builder.ended_claims), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:

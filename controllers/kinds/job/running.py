@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job import (
     instances,
     launches,
     ranks,
-    replica,
+    shared_node,
     start_order,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
@@ -90,8 +90,8 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
         return _release(builder, claim, cause, builder.now)
-    if misplacement := replica.describe_misplacement(builder, node):
-        return _release(builder, claim, misplacement, builder.now + replica.RECHECK_SECONDS)
+    if misplacement := shared_node.describe_misplacement(builder, node):
+        return _release(builder, claim, misplacement, builder.now + shared_node.RECHECK_SECONDS)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
@@ -117,8 +117,8 @@ def issue_start(
     builder = builder.with_status(phase="starting")
     if are_planned(devices):
         return launches.wait_for_devices(builder, node, cite=cite)
-    if (straggler := replica.find_straggler(builder, node)) is not None:
-        return replica.wait_for_straggler(builder, node, straggler, cite=cite)
+    if (straggler := shared_node.find_straggler(builder, node)) is not None:
+        return shared_node.wait_for_straggler(builder, node, straggler, cite=cite)
     if after.is_waiting(builder):
         return after.wait(builder, node, cite=cite)
     if (awaited := start_order.find_awaited(builder, node)) is not None:

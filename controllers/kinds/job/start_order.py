@@ -6,7 +6,7 @@ job, and covers only dependencies that can still become ready: the job was runni
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, replica
+from rmctl.controllers.kinds.job import instances, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import NODE_CAUSES
 from rmctl.resources.conditions import condition
@@ -67,4 +67,4 @@ def wait(builder: DecisionBuilder, node: str, awaited: Job, *, cite: Event | Non
     """Hold back the start on `node`. The job publishes its address, since the dependency may need it to start."""
     ready = condition("Ready", False, "WaitingForJob", f"is assigned to {node} and {describe(awaited)}")
     placed = builder.with_status(address=builder.view.node(node).address or None)
-    return placed.report(ready, placed_on=node, next_reconcile=builder.now + replica.RECHECK_SECONDS, cite=cite)
+    return placed.report(ready, placed_on=node, next_reconcile=builder.now + shared_node.RECHECK_SECONDS, cite=cite)

@@ -21,7 +21,7 @@ from rmctl.controllers.kinds.job.instances import (
     start_of,
     unconfirmed_starts,
 )
-from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS
+from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER

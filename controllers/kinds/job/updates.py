@@ -9,13 +9,13 @@ from __future__ import annotations
 import math
 
 from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing
+from rmctl.controllers.kinds.job.allocation import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
-from rmctl.controllers.kinds.job.placer import placement_request
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, with_new_run, without_failures
+from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.workloads.expansion import run_fingerprint

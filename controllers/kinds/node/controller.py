@@ -16,13 +16,13 @@ from rmctl.controllers.kinds.node import (
     health,
     images,
     launch,
-    lifecycle,
     machine,
+    phases,
     schedulable,
     termination,
 )
 from rmctl.controllers.kinds.node.launch import Launch
-from rmctl.controllers.kinds.node.lifecycle import Liveness
+from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.controllers.kinds.node.view import NodeView, observe
 from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.messages import counted
@@ -111,8 +111,8 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
         liveness = Liveness(builder.launch.phase, next_check=builder.launch.next_check)
     else:
         started = view.server_started_at
-        liveness = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
-        liveness = lifecycle.give_up(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
+        liveness = phases.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
+        liveness = phases.give_up(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
     builder = (
         changed(builder, liveness=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
     )
@@ -273,14 +273,14 @@ def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
 
 def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
     node, view, status = builder.node, builder.view, builder.status
-    ready = lifecycle.ready_condition(node, builder.liveness, view.silence, view.facts)
+    ready = phases.ready_condition(node, builder.liveness, view.silence, view.facts)
     if builder.launch is not None:
         ready = builder.launch.ready
     if ready.status == "True":
         devices = find(builder.conditions, "DevicesUnhealthy")
         problem = f"; {devices.message}" if devices and devices.status == "True" else ""
         ready = condition("Ready", True, "Connected", f"is connected, {_claimed(status)}{problem}")
-    return builder.reporting(ready, lifecycle.interrupted_condition(node, view.interruption))
+    return builder.reporting(ready, phases.interrupted_condition(node, view.interruption))
 
 
 def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.messages import counted
-from rmctl.controllers.providers.agents import PULL
+from rmctl.controllers.providers.agent_driver import PULL
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.node import Node

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from rmctl.controllers.fleet.changes import Block, Unblock
-from rmctl.controllers.kinds.node.lifecycle import Liveness
 from rmctl.controllers.kinds.node.machine import is_managed
+from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts

@@ -9,7 +9,7 @@ from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet import retained_volumes
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.node import health, lifecycle, machine
+from rmctl.controllers.kinds.node import health, machine, phases
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
@@ -83,7 +83,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
     pool = reader.by_name(Pool, node.spec.pool)
     facts = reader.facts(node.name)
     silence = NO_SILENCE
-    if facts is not None and lifecycle.is_silent(facts, None if pool is None else pool.spec, reader):
+    if facts is not None and phases.is_silent(facts, None if pool is None else pool.spec, reader):
         silence = reader.silence_around(node)
     allocations = tuple(reader.allocations(node=node.name))
     rules = Health() if pool is None else pool.spec.health
@@ -126,7 +126,7 @@ def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> 
 
 def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
     """Look up the node's interruption, but only if its labels or conditions indicate one."""
-    interrupted = find(node.status.conditions, lifecycle.INTERRUPTED)
+    interrupted = find(node.status.conditions, phases.INTERRUPTED)
     if INTERRUPTION_LABEL not in node.labels and (interrupted is None or interrupted.status != "True"):
         return None
     return reader.by_name(Interruption, node.name)

@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, Claiming, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import preemption, queueing, requests
+from rmctl.controllers.kinds.reservation import bookings, preemption, queueing
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
     Inline,
@@ -109,14 +109,14 @@ class ReservationController:
             outranked=turn is not None and reader.is_outranked(resource),
             pool=reader.by_name(Pool, resource.spec.pool),
             allocations=allocations,
-            lost=requests.lost_nodes(reader, allocations),
+            lost=bookings.lost_nodes(reader, allocations),
             fleet=reader.fleet(),
             scheduling=reader.scheduling(),
             backlog=reader.pending_reservations(resource.spec.pool, resource.ref),
             occupied=preemption.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
             preemption_requests=preemption.preempting(reader, resource) if allocations else (),
-            jobs=requests.jobs_of(reader, resource, allocations),
-            holder_priority=requests.holder_priority(reader, resource),
+            jobs=bookings.jobs_of(reader, resource, allocations),
+            holder_priority=bookings.holder_priority(reader, resource),
         )
 
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
@@ -133,13 +133,13 @@ class ReservationController:
             released = status.model_copy(update={"phase": "released", "allocations": (), "victims": ()})
             return Decision(released, finalizers=(), claims=_release(view.allocations))
         current = status.booked_generation == resource.generation or _match_spec(resource, view.allocations)
-        current = current and requests.has_full_duration(resource, view.allocations)
+        current = current and bookings.has_full_duration(resource, view.allocations)
         if view.allocations and _has_ended(view.allocations, now):
             if current:
                 return _expire(resource, view, ENDED)
             decision = self._decide(resource, replace(view, allocations=()), facts)
             return replace(decision, claims=(*_release(view.allocations), *decision.claims))
-        if view.allocations and current and not requests.is_damaged(view.allocations, view.fleet, view.lost):
+        if view.allocations and current and not bookings.is_damaged(view.allocations, view.fleet, view.lost):
             moved = _leave_drained_nodes(resource, view, facts, now)
             return moved or _report_booking(resource, view, view.allocations, now)
         if status.phase == "expired" and current:
@@ -150,7 +150,7 @@ class ReservationController:
         if end is not None and end <= now:
             booked = bool(view.allocations)
             preempted = "" if booked else _preempted(resource, view)
-            message = ENDED if booked else f"{requests.TOO_LATE}{preempted and f', after {preempted} preempted it'}"
+            message = ENDED if booked else f"{bookings.TOO_LATE}{preempted and f', after {preempted} preempted it'}"
             return _expire(resource, view, message, booked=booked)
         return _place(resource, view, facts, now)
 
@@ -160,10 +160,10 @@ def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Fa
 
     Returns None if the booking does not need to move, or cannot move yet. Other reservations are never preempted.
     """
-    drained = requests.drained_nodes(view.allocations, view.fleet)
+    drained = bookings.drained_nodes(view.allocations, view.fleet)
     if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
         return None
-    policy = requests.policy_for(view.pool, view.scheduling)
+    policy = bookings.policy_for(view.pool, view.scheduling)
     with view.fleet.without(_own_claims(resource, view)) as fleet:
         context = PlacerContext(fleet, policy, now, facts.seed, facts.excluded, [resource], view.scheduling)
         outcome = PLACERS[Inline.id].place(resource, context)
@@ -174,7 +174,7 @@ def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Fa
 
 def _own_claims(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
     booked = (allocation.id for allocation in view.allocations)
-    return (*booked, *requests.claims_inside(resource, view.allocations, view.fleet))
+    return (*booked, *bookings.claims_inside(resource, view.allocations, view.fleet))
 
 
 def _place(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision:
@@ -183,9 +183,9 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
     if facts.conflicts:
         message = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
-    policy = requests.policy_for(view.pool, view.scheduling)
+    policy = bookings.policy_for(view.pool, view.scheduling)
     preemption_plan: PreemptionPlan | None = None
-    placements = () if view.lost else requests.current_placements(resource, view.allocations, view.fleet)
+    placements = () if view.lost else bookings.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
     with view.fleet.without(_own_claims(resource, view)) as fleet:
         backlog = _queue_with(resource, view)
@@ -207,7 +207,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
             return _take_over(resource, view, preemption_plan, now)
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
-            waiting = _wait(resource, view, now, "NoFit", requests.unschedulable_message(reason, policy), victims)
+            waiting = _wait(resource, view, now, "NoFit", bookings.unschedulable_message(reason, policy), victims)
             return replace(waiting, claims=outcome.claims, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, view, allocations, now))
@@ -286,7 +286,7 @@ def _report_stopping(
         condition("Ready", False, "Preempting", f"is taking over capacity on {nodes}: {stopping} first"),
         condition("Booked", False, "Preempting", f"{stopping} on {nodes} first"),
         phase="pending",
-        allocations=tuple(map(requests.held_amounts, allocations)),
+        allocations=tuple(map(bookings.held_amounts, allocations)),
         start=allocations[0].starts_at,
         end=end,
         victims=tuple(victims),
@@ -317,7 +317,7 @@ def _report_booking(
         jobs = preemption.stopping_jobs(resource, allocations, view.fleet, now)
         if jobs:
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
-    drained = requests.drained_nodes(allocations, view.fleet)
+    drained = bookings.drained_nodes(allocations, view.fleet)
     if drained:
         until += f"; no other node fits, and no job can use it until you run `rmctl uncordon {' '.join(drained)}`"
     if started:
@@ -331,7 +331,7 @@ def _report_booking(
         condition("Booked", True, "Guaranteed", nodes),
         condition("Unschedulable", False, "Placed", nodes),
         phase="active" if started else "booked",
-        allocations=tuple(map(requests.held_amounts, allocations)),
+        allocations=tuple(map(bookings.held_amounts, allocations)),
         start=start,
         end=end,
         preempted_by=asked_by,
@@ -372,7 +372,7 @@ def _wait(
     preempted = preempted_by and f"was preempted by {preempted_by} and "
     ready_message = f"{preempted}is waiting for capacity: {message}"
     nodes, booked_until = _current_booking(view)
-    intact = bool(view.allocations) and not requests.is_damaged(view.allocations, view.fleet, view.lost)
+    intact = bool(view.allocations) and not bookings.is_damaged(view.allocations, view.fleet, view.lost)
     if intact:
         until = "" if booked_until is None else f" until {rfc3339(booked_until)}"
         ready = bool(preempted_by) and resource.status.phase == "active"
@@ -392,7 +392,7 @@ def _wait(
             else ()
         ),
         phase=_phase_while_booked(resource, now) if view.allocations else "pending",
-        allocations=tuple(map(requests.held_amounts, view.allocations)),
+        allocations=tuple(map(bookings.held_amounts, view.allocations)),
         start=resource.active_since,
         end=resource.status.end if view.allocations else None,
         victims=names,
@@ -427,7 +427,7 @@ def _phase_while_booked(resource: Reservation, now: float) -> str:
 
 def _is_displaced(resource: Reservation, view: ReservationView) -> bool:
     """Return True if the reservation has lost its booking, or will lose it before its end time."""
-    return not view.allocations or not requests.has_full_duration(resource, view.allocations)
+    return not view.allocations or not bookings.has_full_duration(resource, view.allocations)
 
 
 def _preemptors(resource: Reservation, view: ReservationView) -> tuple[str, ...]:

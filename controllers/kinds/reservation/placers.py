@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.reservation import requests
+from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import reservation_request
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
@@ -101,7 +101,7 @@ def rebook_in_place(
 
 def _placed(reservation: Reservation, request: Request, members: Sequence[Place], context: PlacerContext) -> Placed:
     allocations = tuple(
-        requests.allocation(reservation, placed, number, context.fleet, context.now)
+        bookings.allocation(reservation, placed, number, context.fleet, context.now)
         for number, placed in enumerate(members)
     )
     return Placed(allocations, tuple(Reserve(allocation, labels=request.labels) for allocation in allocations))

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import requests
+from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.kinds.reservation.placers import Inline, Placed, PlacerContext
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.placement_requests import reservation_request
@@ -139,7 +139,7 @@ def stopping_jobs(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView, now: float
 ) -> tuple[str, ...]:
     """Return the allocation ids of preempted or expired jobs that have not yet stopped using the booked capacity."""
-    claims = map(fleet.claim, requests.claims_inside(resource, allocations, fleet))
+    claims = map(fleet.claim, bookings.claims_inside(resource, allocations, fleet))
     return tuple(
         claim.allocation for claim in claims if claim is not None and claim.end is not None and claim.end <= now
     )

@@ -11,7 +11,7 @@ from functools import partial
 
 import structlog
 
-from rmctl.controllers.providers.machines.catalog_lookup import Lookup, look_up, memory_of, merge, with_reported_memory
+from rmctl.controllers.providers.machines.catalog_fetch import Lookup, look_up, memory_of, merge, with_reported_memory
 from rmctl.controllers.providers.machines.catalog_source import CatalogSource
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import exponential_delay

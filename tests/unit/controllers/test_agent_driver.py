@@ -19,7 +19,7 @@ from rmctl.controllers.providers.agent_commands import (
     StartPrepared,
     StopJob,
 )
-from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.api.agents.messages import JobDirectory
 from rmctl.api.agents.reports import AgentFacts
-from rmctl.controllers.kinds.node.lifecycle import LOST_ANNOTATION
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.providers.agent_commands import Command, StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339

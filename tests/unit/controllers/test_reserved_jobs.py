@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.kinds.job.placer import placement_request
-from rmctl.controllers.kinds.reservation.requests import holder_of
+from rmctl.controllers.kinds.job.allocation import placement_request
+from rmctl.controllers.kinds.reservation.bookings import holder_of
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.placement import plan

@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import MAX_SOURCE_BYTES, InvalidDefinition, load, source
-from rmctl.controllers.definitions.ipc.processes import RunnerLimits
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions
 from rmctl.resources import registry

@@ -15,7 +15,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime import outcomes
 from rmctl.controllers.runtime.decision import Decision
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.one_thread import SingleThreadedServer
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.node.lifecycle import HEALTHY_POLL_SECONDS
+from rmctl.controllers.kinds.node.phases import HEALTHY_POLL_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.resource_rows import resource_of

@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition

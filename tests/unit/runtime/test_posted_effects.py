@@ -11,7 +11,7 @@ import pytest
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
-from rmctl.controllers.runtime.effects import MAX_RESPONSE_SECONDS, EffectWorkers
+from rmctl.controllers.runtime.effect_workers import MAX_RESPONSE_SECONDS, EffectWorkers
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Effect, EffectRecord, Unknown
 from rmctl.store import effects, resources

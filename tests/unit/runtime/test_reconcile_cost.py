@@ -13,7 +13,7 @@ from benchmarks.cycle import InstantDriver, OneEffect
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.names import Ref
 from rmctl.store import effects, queue, resources

@@ -17,7 +17,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.outcomes import Outcomes, Stopped
 from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.controllers.runtime.retry import RetryingWriter

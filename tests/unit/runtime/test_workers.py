@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
+from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 

@@ -12,7 +12,7 @@ import pytest
 
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts

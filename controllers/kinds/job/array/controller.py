@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job.array import batches, endings, failing_nodes, placing, report
+from rmctl.controllers.kinds.job.array import batches, endings, failing_nodes, report
+from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView, is_new
-from rmctl.controllers.kinds.job.recovery import with_new_run, without_failures
+from rmctl.controllers.kinds.job.restart_policy import with_new_run, without_failures
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.task_ledger import DropTasks
 from rmctl.resources.kinds.job import Job
@@ -34,7 +35,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     failing_nodes.find_failing_nodes(array)
     dispenser = batches.Dispenser(array)
     batches.refill_slots(array, dispenser)
-    placing.place_slots(array)
+    slot_placement.place_slots(array)
     batches.start_slots(array, dispenser)
     report.report(array)
     write_at = report.next_write_at(array)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import launches, recovery
+from rmctl.controllers.kinds.job import launches, restart_policy
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
+from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
-from rmctl.controllers.kinds.job.leaving import KILL_GRACE_SECONDS
-from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS, RejectedStart
+from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, RejectedStart
 from rmctl.controllers.kinds.job.stopping import DISCONNECTED_CHECK_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, is_stop, slot_number
@@ -178,7 +178,7 @@ def _avoid_node(array: ArrayState, slot: Slot) -> None:
     builder = array.builder
     start = RejectedStart(slot.node, slot.rejection or NEVER_RAN, slot.reason)
     image = builder.view.image_of_new_instance(slot.node, builder.now)
-    result = recovery.after_refusal(array.job, builder.status, start, builder.now, image)
+    result = restart_policy.after_refusal(array.job, builder.status, start, builder.now, image)
     array.builder = changed(builder, status=result.status).adding(events=result.events)
     _charge_launch(array, slot.node, lost=False)
 

@@ -6,7 +6,7 @@ from rmctl.controllers.kinds.job import addresses, launches, stopping
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.idle import decide_if_idle
-from rmctl.controllers.kinds.job.recovery import mark_failed
+from rmctl.controllers.kinds.job.restart_policy import mark_failed
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.controllers.providers.slot_commands import START_SLOTS
 from rmctl.resources import deletion

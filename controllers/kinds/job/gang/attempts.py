@@ -8,9 +8,9 @@ once every member has joined it (see placement.py), and the processes start once
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job import effects, exits, instances, launches, messages, permits
+from rmctl.controllers.kinds.job.allocation import with_placement
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
-from rmctl.controllers.kinds.job.placer import with_placement
 from rmctl.controllers.kinds.job.ranks import (
     PLACED_STAGES,
     is_member,
@@ -18,7 +18,7 @@ from rmctl.controllers.kinds.job.ranks import (
     others_in_run,
     stage_of,
 )
-from rmctl.controllers.kinds.job.recovery import mark_failed, recent_restarts, restart_limit, without_verdict
+from rmctl.controllers.kinds.job.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView
 from rmctl.resources.conditions import condition

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job import instances, launches, placement, queueing, running
+from rmctl.controllers.kinds.job import instances, launches, placement, queueing, ranks, running
+from rmctl.controllers.kinds.job.allocation import claim_for, placement_event, placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.messages import display_name, with_never_fits
-from rmctl.controllers.kinds.job.placer import claim_for, placement_event, placement_request
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
+from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.scheduling.provisioner import GangAssignment, Provisioner
@@ -37,9 +37,9 @@ class Member(NamedTuple):
 def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     """Join the gang's attempt. Rank 0 then places the gang if all other members have joined too."""
     job = builder.job
-    if not gang.is_member(builder) or builder.outdated:
+    if not ranks.is_member(builder) or builder.outdated:
         return _wait(builder, "is waiting for the rest of its gang to finish before it is updated", may_hold=False)
-    builder, others = gang.with_stage(builder, "joined"), gang.other_members(builder)
+    builder, others = gang.with_stage(builder, "joined"), ranks.other_members(builder)
     if len(others) + 1 != job.spec.gang_size or any(other.spec.gang_size != job.spec.gang_size for other in others):
         return _wait(builder, "is waiting for the rest of its gang to be created or updated", may_hold=False)
     if (stopped := next((other for other in others if not other.spec.active), None)) is not None:
@@ -62,7 +62,7 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 
 
 def _has_joined(job: Job, attempt: int) -> bool:
-    return gang.is_current(job) and job.status.attempt == attempt and gang.stage_of(job.status) == "joined"
+    return gang.is_current(job) and job.status.attempt == attempt and ranks.stage_of(job.status) == "joined"
 
 
 def _is_leaving(other: Job, job: Job) -> bool:

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from rmctl.controllers.kinds.job import permits, replica
+from rmctl.controllers.kinds.job import permits, shared_node
+from rmctl.controllers.kinds.job.allocation import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
-from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.workloads.disruption import Request, Urgency
 from rmctl.placement import PoolPolicy, plan
@@ -75,7 +75,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     wait for the other job to become ready, because that job starts only once this one has stopped.
     """
     state = builder.wanted_state
-    if builder.status.move is not None or not isinstance(state, Running) or replica.data_node(builder):
+    if builder.status.move is not None or not isinstance(state, Running) or shared_node.data_node(builder):
         return builder
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     for mate in colocated_jobs(builder):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, replica
+from rmctl.controllers.kinds.job import instances, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.start_order import find_awaited
@@ -26,7 +26,7 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
     node = move.target_node or ""
     awaited = find_awaited(builder, node)
     if awaited is None:
-        return builder if replica.find_straggler(builder, node) else move_record.restart_timeout(builder)
+        return builder if shared_node.find_straggler(builder, node) else move_record.restart_timeout(builder)
     if builder.job.spec.active and not builder.outdated and not is_draining_node(builder, node):
         if not move_record.is_timed_out(move, builder.now):
             return builder

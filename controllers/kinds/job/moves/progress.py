@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import effects, instances, messages, permits, replica, start_order
+from rmctl.controllers.kinds.job import effects, instances, messages, permits, shared_node, start_order
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -24,7 +24,7 @@ from rmctl.controllers.kinds.job.instances import (
 from rmctl.controllers.kinds.job.moves import colocation, dependency_wait
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.moves import start as move_start
-from rmctl.controllers.kinds.job.recovery import (
+from rmctl.controllers.kinds.job.restart_policy import (
     FAILURE,
     RULES,
     rejection_event,
@@ -190,7 +190,7 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
     if move.phase == "startingTarget" and (reason := _describe_replica_wait(builder, move)):
-        waiting = builder.requeue_at(builder.now + replica.RECHECK_SECONDS)
+        waiting = builder.requeue_at(builder.now + shared_node.RECHECK_SECONDS)
         return move_record.with_fields(waiting, reason=reason)
     machine = builder.view.node(move.target_node or "").machine
     if machine:
@@ -202,7 +202,7 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
 def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
     """Return which job of the replica must stop or become ready before the target may start, or an empty string."""
     node = move.target_node or ""
-    if straggler := replica.find_straggler(builder, node):
+    if straggler := shared_node.find_straggler(builder, node):
         return straggler.describe()
     awaited = start_order.find_awaited(builder, node) if move.strategy == "stopThenStart" else None
     return "" if awaited is None else start_order.describe(awaited)
@@ -282,7 +282,7 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
     and their peers may have failed since the permit was acquired.
     """
     reason = move_record.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
-    if not reason and replica.data_node(builder) == move.source_node:
+    if not reason and shared_node.data_node(builder) == move.source_node:
         return f"its replica has stored data on {move.source_node}"
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
         return reason

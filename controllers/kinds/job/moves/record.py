@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import exits, replica
+from rmctl.controllers.kinds.job import exits, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.move_phases import has_had_turn
@@ -144,7 +144,7 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
         case "cutover":
             return limits.cutover_ms / 1000
         case "startingTarget":
-            return limits.starting_target_ms / 1000 + replica.longest_stop_seconds(builder)
+            return limits.starting_target_ms / 1000 + shared_node.longest_stop_seconds(builder)
         case "stoppingSource":
             grace = builder.job.spec.stop_grace_seconds + STOP_MARGIN_SECONDS
             return grace if stopping is None else stopping / 1000

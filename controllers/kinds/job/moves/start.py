@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing
+from rmctl.controllers.kinds.job.allocation import (
+    claim_for,
+    gpu_index,
+    placement_event,
+    placement_request,
+    reservation_of,
+)
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
-from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, explain, move_request

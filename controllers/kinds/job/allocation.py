@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from rmctl.controllers.cloud.instance_description import GPU
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, known_refusals
+from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests

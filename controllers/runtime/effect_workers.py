@@ -14,7 +14,7 @@ import structlog
 from rmctl.controllers.runtime.controller import Domain
 from rmctl.controllers.runtime.driver import EffectDriver, PostingDriver
 from rmctl.controllers.runtime.membership import Membership
-from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
+from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.resources.records.effect import (
     ROUTINE_KINDS,
     Absent,
