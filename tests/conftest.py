@@ -19,7 +19,7 @@ from rmctl.resources import registry
 from tests.support import schema_template
 from tests.support.sampling import WHOLE
 
-pytest_plugins = ["tests.support.selection"]
+pytest_plugins = ["tests.support.selection", "tests.support.timings"]
 settings.register_profile("rmctl", deadline=None, derandomize=not WHOLE)
 settings.load_profile("rmctl")
 # structlog's default renders every logged exception with rich, which takes up to two seconds.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LIST = Path(__file__).with_name("mutants.toml")
-IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", "*_cache", "__pycache__")
+IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", ".night", "*_cache", "__pycache__")
 PASSED, FAILED = 0, 1
 
 

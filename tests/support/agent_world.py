@@ -42,6 +42,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Full
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.waiting import TIMEOUT_SECONDS, gave_up
 
 TOKEN = "a-join-token-of-more-than-16-characters"
 RUN = """
@@ -169,7 +170,7 @@ class World:
 
     async def until(self, find: Callable[[Tx], Any]) -> Any:
         """Call `find` after every write until its result is truthy, and return that result."""
-        waiter = anyio.Event()
+        waiter, deadline = anyio.Event(), anyio.current_time() + TIMEOUT_SECONDS
         while True:
             self._waiters.add(waiter)
             with self.store.read() as tx:
@@ -177,8 +178,11 @@ class World:
             if result:
                 self._waiters.discard(waiter)
                 return result
-            await waiter.wait()
+            with anyio.CancelScope(deadline=deadline) as scope:
+                await waiter.wait()
             self._waiters.discard(waiter)
+            if scope.cancelled_caught:
+                raise gave_up(result)
             waiter = anyio.Event()
 
     async def agent(self, name: str = "node-a", *, wait: bool = True, first: str = "", **settings: Any) -> AgentProcess:

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.support.waiting import TIMEOUT_SECONDS, gave_up
+
 FLAGS = (
     "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars",
     "--disable-background-networking", "--disable-component-update", "--disable-sync", "--remote-debugging-pipe",
@@ -68,8 +70,12 @@ class Browser:
 
     def until(self, script: str) -> Any:
         """Poll inside the page until the script's value is truthy."""
-        loop = f"for (;;) {{ const is = {script}; if (is) return is; await new Promise(go => setTimeout(go, 50)); }}"
-        return self.evaluate(f"(async () => {{ {loop} }})()")
+        pause = "await new Promise(go => setTimeout(go, 50))"
+        poll = f"const is = {script}; if (is || Date.now() > end) return is; {pause};"
+        loop = f"for (const end = Date.now() + {TIMEOUT_SECONDS * 1000};;) {{ {poll} }}"
+        if (value := self.evaluate(f"(async () => {{ {loop} }})()")) in (None, False, ""):
+            raise gave_up({script: value})
+        return value
 
     def text(self, selector: str) -> str:
         return str(self.evaluate(f"document.querySelector({json.dumps(selector)}).textContent"))

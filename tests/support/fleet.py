@@ -14,7 +14,6 @@ from typing import IO, NamedTuple
 from rmctl.agent.jobs.cleanup import stop_all
 from tests.support.cli_runs import CliResult
 from tests.support.forks import Forked, can_fork
-from tests.support.sampling import WHOLE
 
 COMMAND = (sys.executable, "-m", "rmctl")
 SLEEPER = """\
@@ -72,7 +71,8 @@ class Fleet:
     def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
         """Fork only under pytest: soak tests and benchmarks must measure processes as users start them."""
         options = {"env": self.environment, "cwd": self.cwd, "stdin": stdin, "stderr": stderr}
-        if self._command is COMMAND and "PYTEST_VERSION" in os.environ and not WHOLE and can_fork(self.environment):
+        may_fork = "PYTEST_VERSION" in os.environ and os.environ.get("RMCTL_EXEC") != "1"
+        if self._command is COMMAND and may_fork and can_fork(self.environment):
             return Forked(args, **options)
         return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
 

@@ -19,9 +19,9 @@ from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsServicer, add_AgentsServicer_to_server
 from tests.support.agent_world import RUN, TOKEN
+from tests.support.waiting import TIMEOUT_SECONDS
 
 T = TypeVar("T")
-TIMEOUT_SECONDS = 60.0
 
 
 class ScriptedServer(AgentsServicer):

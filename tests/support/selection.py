@@ -1,4 +1,7 @@
-"""A pytest plugin that selects the default tests, the remaining tests, or all of them."""
+"""A pytest plugin that selects the default tests, the remaining tests, or all of them.
+
+CI runs the first two sets. Tests marked `night` belong to neither.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ EXCLUDED = pytest.StashKey[dict[str, int]]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run slow tests and those that need other programs")
-    parser.addoption("--remaining", action="store_true", help="run only the tests excluded from the default set")
+    parser.addoption("--remaining", action="store_true", help="run the tests that CI runs after the default set")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -25,7 +28,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     remaining = config.getoption("--remaining")
     selected, deselected = [], []
     for item in items:
-        runs = item.path in named or bool(_exclusion_reason(item)) == remaining
+        is_selected = bool(_exclusion_reason(item)) == remaining and not item.get_closest_marker("night")
+        runs = item.path in named or is_selected
         (selected if runs else deselected).append(item)
     items[:] = selected
     config.hook.pytest_deselected(items=deselected)
@@ -38,7 +42,7 @@ def _exclusion_reason(item: pytest.Item) -> str | None:
     if item.get_closest_marker("needs"):
         return "needs"
     end_to_end = item.path.parent.name == "e2e" and not item.get_closest_marker("quick")
-    return "slow" if end_to_end or item.get_closest_marker("slow") else None
+    return "slow" if end_to_end or item.get_closest_marker("slow") or item.get_closest_marker("night") else None
 
 
 @pytest.hookimpl(tryfirst=True)

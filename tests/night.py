@@ -1,0 +1,127 @@
+"""The suites that are too long or too random for CI: `./dev night [SUITE]...`.
+
+Prints one table, and exits 1 if a suite fails. Each suite's output goes to a file in `.night`.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from tests import defects, mutants
+
+ROOT = Path(__file__).resolve().parents[1]
+MAX_MINUTES = 75
+NIGHTS_PER_DEFECT_CYCLE = 4
+NIGHTS_PER_MUTANT_CYCLE = 14
+STOP_GRACE_SECONDS = 5
+
+
+class Suite(NamedTuple):
+    """`minutes` is the suite's share of `MAX_MINUTES`. It may also use whatever the earlier suites left."""
+
+    name: str
+    minutes: float
+    arguments: Sequence[str]
+    environment: Mapping[str, str] = {}
+
+
+class Result(NamedTuple):
+    name: str
+    outcome: str
+    seconds: float
+    last_line: str
+
+
+def suites(day: int, seed: int) -> list[Suite]:
+    """The defects and mutants take hours, so `day` selects a part of each list."""
+    some_defects = defects.listed()[day % NIGHTS_PER_DEFECT_CYCLE :: NIGHTS_PER_DEFECT_CYCLE]
+    some_mutants = mutants.listed()[day % NIGHTS_PER_MUTANT_CYCLE :: NIGHTS_PER_MUTANT_CYCLE]
+    pytest = ("pytest", "-q", "--dist", "worksteal")
+    shuffled = ("--random-order", f"--random-order-seed={seed}")
+    return [
+        Suite("simulation", 3.5, ("tests.simulation", "150", str(seed), "--processes", "2")),
+        Suite("defects", 4, ("tests.defects", *(defect.name for defect in some_defects))),
+        Suite("mutants", 6, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
+        Suite("crash", 6, ("tests.crash", "1", "--agent-stride", "40")),
+        Suite("powerloss", 2, ("tests.powerloss", "1000", str(seed))),
+        Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
+        Suite("soak-agent", 3, ("tests.soak", "agent", "--jobs", "2000")),
+        Suite("soak-server", 5, ("tests.soak", "server", "--jobs", "10000")),
+        Suite("overload", 4, ("tests.overload",)),
+        Suite("executed", 2, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
+        Suite("tests", 34, (*pytest, "-n", "6", "--all", *shuffled), {"RMCTL_WHOLE": "1"}),
+    ]
+
+
+def main(names: Sequence[str]) -> int:
+    seed = time.time_ns() % 1_000_000_007
+    listed = suites(datetime.now(UTC).toordinal(), seed)
+    if unknown := set(names) - {suite.name for suite in listed}:
+        print(f"unknown suite {min(unknown)!r}; expected {', '.join(suite.name for suite in listed)}", file=sys.stderr)
+        return 64
+    print(f"seed {seed}; the output of each suite is in .night/")
+    return report(run_all([suite for suite in listed if not names or suite.name in names], ROOT / ".night"))
+
+
+def report(results: Iterator[Result]) -> int:
+    """Print each row as soon as its suite ends, and return the exit code."""
+    print(f"{'SUITE':12} {'RESULT':9} {'TIME':>6}  LAST LINE", flush=True)
+    failed, total = 0, 0.0
+    for name, outcome, seconds, last_line in results:
+        print(f"{name:12} {outcome:9} {_minutes(seconds):>6}  {last_line[:90]}", flush=True)
+        failed, total = failed + (outcome != "ok"), total + seconds
+    print(f"{'all':12} {'FAILED' if failed else 'ok':9} {_minutes(total):>6}")
+    return 1 if failed else 0
+
+
+def run_all(selected: Sequence[Suite], logs: Path) -> Iterator[Result]:
+    logs.mkdir(exist_ok=True)
+    deadline = time.monotonic()
+    for suite in selected:
+        deadline += suite.minutes * 60
+        yield run(suite, deadline, logs / f"{suite.name}.log")
+
+
+def run(suite: Suite, deadline: float, log: Path) -> Result:
+    started = time.monotonic()
+    command = [sys.executable, "-u", "-m", *suite.arguments]
+    with log.open("w") as output:
+        print(*(f"{name}={value}" for name, value in suite.environment.items()), "python", *command[2:], file=output)
+        output.flush()
+        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+        process = psutil.Popen(command, cwd=ROOT, env={**os.environ, **suite.environment}, **streams)
+        try:
+            outcome = "FAILED" if process.wait(max(deadline - started, 0)) else "ok"
+        except psutil.TimeoutExpired:
+            outcome = "TIMED OUT"
+            _stop_tree(process)
+    return Result(suite.name, outcome, time.monotonic() - started, log.read_text(errors="replace").splitlines()[-1])
+
+
+def _stop_tree(root: psutil.Popen) -> None:
+    """Stop a suite with its servers and agents, which would otherwise slow down the next suite."""
+    processes = [root, *root.children(recursive=True)]
+    for stop in (psutil.Process.terminate, psutil.Process.kill):
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                stop(process)
+        _, processes = psutil.wait_procs(processes, STOP_GRACE_SECONDS)
+    root.wait()
+
+
+def _minutes(seconds: float) -> str:
+    return f"{seconds // 60:.0f}:{int(seconds % 60):02}"
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
