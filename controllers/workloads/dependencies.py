@@ -131,8 +131,8 @@ def replica_dependencies(job: Job, siblings: Sequence[Job]) -> list[Job]:
     if not job.spec.after or not job.spec.shares_replica:
         return []
     entries = {EntryKey.parse(name, job.spec.bundle) for name, goal in job.spec.after.items() if goal == "ready"}
-    mates = (other for other in co_located(job, siblings) if other.spec.shares_replica and other.status.shares_replica)
-    return [other for other in mates if EntryKey(other.spec.bundle, other.spec.entry) in entries]
+    peers = (other for other in co_located(job, siblings) if other.spec.shares_replica and other.status.shares_replica)
+    return [other for other in peers if EntryKey(other.spec.bundle, other.spec.entry) in entries]
 
 
 def is_address_used_elsewhere(reader: Reader, project: str, spec: JobSpec) -> bool:

@@ -64,7 +64,7 @@ def describe_missing(builder: DecisionBuilder) -> str:
     referenced = [
         other
         for other in builder.view.siblings
-        if other.mate.spec.role == spec.role and reference.job in (other.mate.spec.job_name, other.mate.spec.entry)
+        if other.job.spec.role == spec.role and reference.job in (other.job.spec.job_name, other.job.spec.entry)
     ]
     if any(other.is_pending for other in referenced):
         return f"is waiting for the address of {name}, which is waiting for a node"

@@ -47,7 +47,7 @@ def placement_request(
     return placement_requests.request_for(
         job.ref,
         job.spec,
-        [sibling.mate for sibling in view.siblings],
+        [sibling.job for sibling in view.siblings],
         fleet,
         ever_ran=status.ever_ran,
         excluded={**dict.fromkeys(view.unheard, messages.NOT_CONNECTED), **refused, **avoided, **lost},
@@ -79,8 +79,8 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
 
 def _data_of_group(job: Job, view: JobView) -> str | None:
     """Return the node that holds a co-located job's volumes, if any."""
-    group = (sibling for sibling in view.siblings if sibling.mate.spec.role == job.spec.role)
-    data_nodes = (sibling.data_node for sibling in group if sibling.mate.spec.job_name in job.spec.co_locate_with)
+    group = (sibling for sibling in view.siblings if sibling.job.spec.role == job.spec.role)
+    data_nodes = (sibling.data_node for sibling in group if sibling.job.spec.job_name in job.spec.co_locate_with)
     return next((node for node in data_nodes if node is not None), None)
 
 
@@ -153,7 +153,7 @@ def claim_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Alloca
         cores=amounts.cores,
         memory_mib=amounts.memory_mib,
         ports=spec.requirements.host_ports,
-        exclusive=placement_requests.exclusive(spec, [sibling.mate for sibling in builder.view.siblings]),
+        exclusive=placement_requests.exclusive(spec, [sibling.job for sibling in builder.view.siblings]),
         devices=tuple(Booking(device.id, device.units) for device in placed.devices),
         starts_at=builder.now if placed.devices or inside else None,
         ends_at=placement_requests.estimated_end(spec, builder.now) if inside is None else inside.end,

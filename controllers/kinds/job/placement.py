@@ -231,7 +231,7 @@ def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
         return []
     if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
         return []
-    return [sibling for sibling in builder.view.siblings if sibling.mate.spec.role == "primary"]
+    return [sibling for sibling in builder.view.siblings if sibling.job.spec.role == "primary"]
 
 
 def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
@@ -537,7 +537,7 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
     spec = builder.job.spec
     refs = []
     for other in builder.view.siblings:
-        other_spec = other.mate.spec
+        other_spec = other.job.spec
         grouped = other_spec.role == spec.role and other_spec.job_name in spec.co_locate_with
         backup = spec.role == "primary" and other_spec.role == "backup"
         if other.is_pending and (grouped or backup) and (other.untried or not only_untried):

@@ -55,8 +55,8 @@ def held_claims(builder: DecisionBuilder) -> list[Claim]:
     if turn is None or not turn.ahead:
         return []
     is_restarting = bool(builder.ended_claims) and builder.job.status.waiting_since is None
-    group = (other.mate for other in view.siblings if other.mate.spec.job_name in spec.co_locate_with)
-    is_following = any(mate.spec.role == spec.role and view.fleet.nodes_of(mate.owner) for mate in group)
+    group = (other.job for other in view.siblings if other.job.spec.job_name in spec.co_locate_with)
+    is_following = any(sibling.spec.role == spec.role and view.fleet.nodes_of(sibling.owner) for sibling in group)
     return [] if is_restarting or is_following else turn.held_claims()
 
 

@@ -66,11 +66,11 @@ def data_node(builder: DecisionBuilder) -> str | None:
     """Return the node that holds the replica's data, even if the bundle has yet to bind the replica to it."""
     if not builder.job.spec.shares_replica:
         return None
-    nodes = (builder.status.data_node, builder.job.spec.data_node, *(job.data_node for job in _mates(builder)))
+    nodes = (builder.status.data_node, builder.job.spec.data_node, *(job.data_node for job in _replica_peers(builder)))
     return next(filter(None, nodes), None)
 
 
-def _mates(builder: DecisionBuilder) -> list[Job]:
+def _replica_peers(builder: DecisionBuilder) -> list[Job]:
     return co_located(builder.job, builder.view.sibling_jobs) if builder.job.spec.shares_replica else []
 
 
@@ -80,7 +80,7 @@ def stale_claims(builder: DecisionBuilder) -> list[str]:
     These are the allocations on a lost node, and those of instances that predate the shared network or volume.
     """
     fleet, nodes = builder.view.fleet, builder.view.nodes
-    placed = [(job, name) for job in _mates(builder) for name in fleet.nodes_of(owner_of(job.ref))]
+    placed = [(job, name) for job in _replica_peers(builder) for name in fleet.nodes_of(owner_of(job.ref))]
     home = {name for job, name in placed if job.status.shares_replica} | ({data_node(builder)} - {None})
     lost = {name for name, node in nodes.items() if node.lost}
     stale = [
@@ -93,13 +93,13 @@ def stale_claims(builder: DecisionBuilder) -> list[str]:
 
 def longest_stop_seconds(builder: DecisionBuilder) -> float:
     """Return how long the job may have to wait for the rest of its replica to stop."""
-    return max((job.spec.stop_grace_seconds for job in _mates(builder)), default=0.0)
+    return max((job.spec.stop_grace_seconds for job in _replica_peers(builder)), default=0.0)
 
 
 def find_straggler(builder: DecisionBuilder, node: str) -> Straggler | None:
     """Return a job that must stop on another node before this job may start on `node`."""
-    mates = (job for job in _mates(builder) if job.status.shares_replica)
-    return next((Straggler(job, name) for job in mates for name in _occupied_nodes(builder, job) if name != node), None)
+    peers = (job for job in _replica_peers(builder) if job.status.shares_replica)
+    return next((Straggler(job, name) for job in peers for name in _occupied_nodes(builder, job) if name != node), None)
 
 
 def _occupied_nodes(builder: DecisionBuilder, job: Job) -> Iterator[str]:

@@ -84,7 +84,7 @@ class Sibling:
     """Another job in the same bundle. `untried` means that it is waiting for its first placement attempt."""
 
     ref: Ref
-    mate: SiblingSpec
+    job: SiblingSpec
     untried: bool = False
     is_pending: bool = False
     """The job is pending and may be scheduled."""

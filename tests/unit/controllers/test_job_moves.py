@@ -457,12 +457,12 @@ def test_move_waits_for_the_handover_of_a_co_located_job():
     assert phases(env)[-1] == "stoppingSource"
 
 
-@pytest.mark.parametrize("mate", [{"node": "node-b"}, {"move": a_move("handover", "cutover")}])
-def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(mate):
+@pytest.mark.parametrize("peer_fields", [{"node": "node-b"}, {"move": a_move("handover", "cutover")}])
+def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(peer_fields):
     env = grouped("overlap")
     env.siblings[0] = replace(env.siblings[0], move=a_move("handover", "awaitingTarget"))
     env.respond("start/1/2", "applied").report("ready", NEW).run()
-    env.siblings[0] = replace(env.siblings[0], **mate)
+    env.siblings[0] = replace(env.siblings[0], **peer_fields)
     env.migrations.clear()
     env.migrate(abort={"reason": "too late"}).run()
     assert phases(env)[-1] != "aborted"

@@ -40,8 +40,8 @@ class Departure:
 def colocated_jobs(builder: DecisionBuilder) -> list[Sibling]:
     """Return the jobs that are co-located with this job."""
     spec = builder.job.spec
-    same_role = (sibling for sibling in builder.view.siblings if sibling.mate.spec.role == spec.role)
-    return [sibling for sibling in same_role if sibling.mate.spec.job_name in spec.co_locate_with]
+    same_role = (sibling for sibling in builder.view.siblings if sibling.job.spec.role == spec.role)
+    return [sibling for sibling in same_role if sibling.job.spec.job_name in spec.co_locate_with]
 
 
 def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
@@ -51,12 +51,12 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     """
     view, others = builder.view, colocated_jobs(builder)
     reasons = {
-        node: f"cannot run the command of {job_display_name(mate.ref.name)}" for mate in others for node in mate.lacking
+        node: f"cannot run the command of {job_display_name(peer.ref.name)}" for peer in others for node in peer.lacking
     }
     nodes_to_leave = reasons.keys() | {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     if not others or not nodes_to_leave:
         return Departure()
-    owners = {mate.mate.owner for mate in others}
+    owners = {peer.job.owner for peer in others}
     nodes = [node for name in sorted(nodes_to_leave) if (node := view.fleet.node(name)) is not None]
     claims = tuple(name for node in nodes for name, claim in node.claims.items() if claim.owner in owners)
     if not reasons and not claims:
@@ -78,10 +78,10 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.status.move is not None or not isinstance(state, Running) or shared_node.data_node(builder):
         return builder
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
-    for mate in colocated_jobs(builder):
-        is_due = mate.serves or _shares_replica_with(builder, mate)
-        if node in mate.lacking and is_due and mate.node is not None and mate.node not in own:
-            reason = f"is moving to {mate.node} to join {job_display_name(mate.ref.name)}, which cannot run on {node}"
+    for peer in colocated_jobs(builder):
+        is_due = peer.serves or _shares_replica_with(builder, peer)
+        if node in peer.lacking and is_due and peer.node is not None and peer.node not in own:
+            reason = f"is moving to {peer.node} to join {job_display_name(peer.ref.name)}, which cannot run on {node}"
             builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
             if granted:
                 builder = builder.with_status(attempt=builder.status.next_attempt)
@@ -90,12 +90,12 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _shares_replica_with(builder: DecisionBuilder, peer: Sibling) -> bool:
-    return builder.job.spec.shares_replica and peer.mate.spec.shares_replica
+    return builder.job.spec.shares_replica and peer.job.spec.shares_replica
 
 
 def jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
     """Return the co-located jobs that are on a node other than `node`."""
-    return tuple(mate.ref for mate in colocated_jobs(builder) if mate.node not in (None, node))
+    return tuple(peer.ref for peer in colocated_jobs(builder) if peer.node not in (None, node))
 
 
 def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
