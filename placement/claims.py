@@ -29,12 +29,12 @@ def devices_on(request: Request, node: NodeView, *, binpack: bool, plugins: Plug
     want = request.want
     if want is None:
         return NO_DEVICES
-    board = node.board
-    if board is None:
+    node_devices = node.board
+    if node_devices is None:
         return DeviceVerdict(filter="fits", reason=_no_devices(want.asks[0]))
     labels = tuple([node.label(key) for key in want.keys])
     free = node.free_units
-    verdict = match_devices(board.layout, free, want, labels, binpack=binpack)
+    verdict = match_devices(node_devices.layout, free, want, labels, binpack=binpack)
     if plugins is None or verdict.filter == "fits" or plugins.pickers.keys().isdisjoint(want.kinds):
         return verdict
     return _pick_with_plugins(request, node, plugins, binpack=binpack)
@@ -42,16 +42,16 @@ def devices_on(request: Request, node: NodeView, *, binpack: bool, plugins: Plug
 
 def _pick_with_plugins(request: Request, node: NodeView, plugins: PluginRun, *, binpack: bool) -> DeviceVerdict:
     """Let plugins pick the devices of the classes they handle. The node must have enough free devices."""
-    want, board = request.want, node.board
+    want, node_devices = request.want, node.board
     assert want is not None
-    assert board is not None
+    assert node_devices is not None
     free = list(node.free_units)
     picks: dict[int, tuple[int, ...]] = {}
     for index, ask in enumerate(want.asks):
         if ask.kind not in plugins.pickers:
             continue
         try:
-            chosen = _call_picker(request, node, board, plugins, ask, free, want)
+            chosen = _call_picker(request, node, node_devices, plugins, ask, free, want)
         except PluginTimeout as error:
             return DeviceVerdict(filter="pick", reason=rejected_by(f"the picker for {ask.kind}", str(error)))
         except PluginFailed:
@@ -65,17 +65,17 @@ def _pick_with_plugins(request: Request, node: NodeView, plugins: PluginRun, *, 
     if remaining:
         others = device_request(tuple(want.asks[index] for index in remaining), len(remaining))
         labels = tuple(node.label(key) for key in others.keys)
-        verdict = match_devices(board.layout, tuple(free), others, labels, binpack=binpack)
+        verdict = match_devices(node_devices.layout, tuple(free), others, labels, binpack=binpack)
         if verdict.filter:
             return verdict
         picks |= dict(zip(remaining, verdict.picks, strict=True))
-    return _validate_picks(board, want, picks)
+    return _validate_picks(node_devices, want, picks)
 
 
 def _call_picker(
     request: Request,
     node: NodeView,
-    board: NodeDevices,
+    node_devices: NodeDevices,
     plugins: PluginRun,
     ask: Ask,
     free: list[int],
@@ -86,17 +86,19 @@ def _call_picker(
     The picker is not called if exactly the requested number of devices is eligible.
     """
     labels = {key: node.label(key) for key in want.keys}
-    eligible = tuple(bits(candidates(board.layout, tuple(free), ask, labels)))
+    eligible = tuple(bits(candidates(node_devices.layout, tuple(free), ask, labels)))
     if len(eligible) < ask.count:
         raise PluginFailed("too few devices remain")
     if len(eligible) == ask.count:
         return eligible
-    names = plugins.pick(ask.kind, request, node, [board.ids[device] for device in eligible], ask.count)
-    return tuple(device for device in eligible if board.ids[device] in names)
+    names = plugins.pick(ask.kind, request, node, [node_devices.ids[device] for device in eligible], ask.count)
+    return tuple(device for device in eligible if node_devices.ids[device] in names)
 
 
-def _validate_picks(board: NodeDevices, want: DeviceRequest, picks: dict[int, tuple[int, ...]]) -> DeviceVerdict:
-    links = {index: worst_link(board.layout, devices) for index, devices in sorted(picks.items()) if len(devices) > 1}
+def _validate_picks(node_devices: NodeDevices, want: DeviceRequest, picks: dict[int, tuple[int, ...]]) -> DeviceVerdict:
+    links = {
+        index: worst_link(node_devices.layout, devices) for index, devices in sorted(picks.items()) if len(devices) > 1
+    }
     for index, link in links.items():
         ask = want.asks[index]
         if ask.topology == "nvlink-all" and link < NV:
@@ -116,12 +118,12 @@ def granted_devices(
 
     Devices that were requested on behalf of the job's co-located group are not included.
     """
-    want, board = request.want, node.board
-    if want is None or board is None:
+    want, node_devices = request.want, node.board
+    if want is None or node_devices is None:
         return ()
     picks = devices_on(request, node.over(request), binpack=binpack, plugins=plugins).picks[: want.own]
     return tuple(
-        Granted(board.ids[device], ask.kind, ask.units, board.layout.positions[device])
+        Granted(node_devices.ids[device], ask.kind, ask.units, node_devices.layout.positions[device])
         for ask, devices in zip(want.asks, picks, strict=False)
         for device in devices
     )

@@ -287,9 +287,11 @@ def _hold(claim: Claim, amount: int) -> Hold:
     return Hold(amount, claim.start, claim.end, claim.reservation, claim.inside)
 
 
-def _free(board: NodeDevices, claims: Iterable[Claim], start: float | None, end: float | None) -> tuple[int, ...]:
+def _free(
+    node_devices: NodeDevices, claims: Iterable[Claim], start: float | None, end: float | None
+) -> tuple[int, ...]:
     """Return each device's free units, which are negative if overbooked. Bookings of missing devices are ignored."""
-    holds: dict[str, list[Hold]] = {device_id: [] for device_id in board.ids}
+    holds: dict[str, list[Hold]] = {device_id: [] for device_id in node_devices.ids}
     for claim in claims:
         for device_id, units in claim.devices:
             if device_id in holds:

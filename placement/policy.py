@@ -43,7 +43,7 @@ class Shape:
     images: frozenset[str] = frozenset()
     gpu_only: bool = False
     """Whether this type is launched only for GPU requests."""
-    board: NodeDevices | None = None
+    devices: NodeDevices | None = None
     """The devices that such an instance will have. Their links are unknown."""
     closed: str = ""
     """The reason this type cannot currently be launched for any job, or empty."""

@@ -89,7 +89,7 @@ def shape_rejection(request: Request, shape: Shape, tier: str, services: tuple[S
     if shape.gpu_only and not _wants_gpus(request):
         return f"{shape.instance_type} is launched only for jobs with GPUs"
     labels = {key: (value, "system") for key, value in shape.labels.items()}
-    empty = NodeView(name="", pool=request.pool, tier=tier, labels=labels, capacity=shape.capacity, board=shape.board)
+    empty = NodeView(name="", pool=request.pool, tier=tier, labels=labels, capacity=shape.capacity, board=shape.devices)
     if services:
         empty = replace(empty, services=expected_service_claims(services, empty))
     shortfall = shortage(empty.free, request.asked)
@@ -155,7 +155,7 @@ def _closeness(request: Request, shape: Shape) -> tuple[object, ...]:
     In order of importance, the key compares whether the job may use the type at all, its number of devices (if the job
     needs any), whether it has enough CPU and memory and, if it does not, its size.
     """
-    devices = 0 if shape.board is None or request.want is None else len(shape.board.ids)
+    devices = 0 if shape.devices is None or request.want is None else len(shape.devices.ids)
     is_large_enough = shape.capacity.covers(request.asked)
     is_eligible = not shape.gpu_only or _wants_gpus(request)
     return (is_eligible, devices, is_large_enough, () if is_large_enough else tuple(shape.capacity))

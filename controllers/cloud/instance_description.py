@@ -80,7 +80,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     ]
     devices = node_devices(gpus) if gpus else None
     return Shape(
-        shape.instance_type, capacity, {**machine.labels, **reported}, board=devices, price=shape.price_per_hour
+        shape.instance_type, capacity, {**machine.labels, **reported}, devices=devices, price=shape.price_per_hour
     )
 
 

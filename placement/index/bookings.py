@@ -105,11 +105,11 @@ class Calendar:
 
     def put(self, node: NodeView, amounts: NodeWithoutDevices) -> None:
         """Add or update a node."""
-        board = node.board
-        assert board is not None
+        node_devices = node.board
+        assert node_devices is not None
         timed = [claim for claim in node.claims.values() if claim.devices and claim.timed]
         whole = all(units == WHOLE for claim in timed for _, units in claim.devices)
-        if len(timed) > MAX_CLAIMS or len(board.ids) > MAX_DEVICES or not whole:
+        if len(timed) > MAX_CLAIMS or len(node_devices.ids) > MAX_DEVICES or not whole:
             self.drop(node.name)
             self.irregular.add(node.name)
             return
@@ -120,10 +120,10 @@ class Calendar:
         if row is None:
             row = self._new_row(node.name)
         free = tuple(units if 0 < units < WHOLE else WHOLE for units in untimed_free)
-        device_type = DeviceType(board.layout, tuple(node.label(key) for key in self.want.keys), free)
+        device_type = DeviceType(node_devices.layout, tuple(node.label(key) for key in self.want.keys), free)
         self._facts[row] = amounts, device_type
         self._base[row] = sum(1 << index for index, units in enumerate(untimed_free) if units <= 0)
-        self._book(row, timed, {name: 1 << index for index, name in enumerate(board.ids)})
+        self._book(row, timed, {name: 1 << index for index, name in enumerate(node_devices.ids)})
         if len(self._amount_ids) > 4 * len(self.names) + EXTRA_CACHED_AMOUNTS or self._filled > self._max_verdicts:
             self._reset()
             for other, facts in enumerate(self._facts):

@@ -149,12 +149,12 @@ def read_only_node(node: NodeView) -> NodeView:
     )
 
 
-def _read_only_devices(board: NodeDevices) -> NodeDevices:
-    memo = board.layout.memo
+def _read_only_devices(node_devices: NodeDevices) -> NodeDevices:
+    memo = node_devices.layout.memo
     topology: Topology | None = memo.get("sealed")
     if topology is None:
-        topology = memo["sealed"] = _read_only_topology(board.layout)
-    return replace(board, layout=topology)
+        topology = memo["sealed"] = _read_only_topology(node_devices.layout)
+    return replace(node_devices, layout=topology)
 
 
 def _read_only_topology(layout: Topology) -> Topology:

@@ -97,7 +97,7 @@ class Adversary(Source):
 
     def booked(self, name: str) -> None:
         """Mostly time-limited device bookings, including fractional ones that the index columns cannot represent."""
-        self.put(name, Amounts(6000, 6, 6), Amounts(self.any(0, 500, 500, 4500)), board=self.board(name))
+        self.put(name, Amounts(6000, 6, 6), Amounts(self.any(0, 500, 500, 4500)), devices=self.node_devices(name))
         for slot in range(self.any(0, 1, 2, 3, 6)):
             start = self.any(None, *INSTANTS[:-1])
             later = [at for at in INSTANTS if start is None or at > start]
@@ -120,9 +120,9 @@ class Adversary(Source):
     def held(self, name: str) -> None:
         self.put(name, Amounts(6000, 6, 6), Amounts(500, 0, 0), exclusive=self.random.random() < 0.9)
 
-    def put(self, name: str, capacity: Amounts, used: Amounts, *, board: Any = None, **claim: Any) -> None:
+    def put(self, name: str, capacity: Amounts, used: Amounts, *, devices: Any = None, **claim: Any) -> None:
         node = self.node(name)
-        self.nodes[name] = replace(node, pool="main", capacity=capacity, board=board)
+        self.nodes[name] = replace(node, pool="main", capacity=capacity, board=devices)
         if any(used):
             self.claim_on(f"{name}/used", name, used, **claim)
 

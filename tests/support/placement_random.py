@@ -83,7 +83,7 @@ class Source:
     def subset(self, *values: Any, odd: float = 0.5) -> frozenset[Any]:
         return frozenset(value for value in values if self.random.random() < odd)
 
-    def board(self, node: str) -> NodeDevices:
+    def node_devices(self, node: str) -> NodeDevices:
         """Up to four GPUs and a NIC. There are only four hardware layouts, so many nodes share one."""
         kind = Random(self.any(1, 2, 3, 4))
         devices = [
@@ -136,7 +136,7 @@ class Source:
             capacity=Amounts(self.any(2000, 4000, 4000, 6000), self.biased(4, 2, 0), self.biased(6, 3, 0)),
             images=self.subset("i1", "i2"),
             spare=self.biased(None, spare),
-            board=self.board(name) if self.random.random() < 0.6 else None,
+            board=self.node_devices(name) if self.random.random() < 0.6 else None,
         )
 
     def amounts(self) -> Amounts:

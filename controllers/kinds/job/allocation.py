@@ -100,11 +100,13 @@ def gpu_index(placed: Placed) -> int | None:
 
 def gpu_index_on(node: NodeView | None, devices: Sequence[str]) -> int | None:
     """Like `gpu_index`, for devices that have been allocated already."""
-    board = None if node is None else node.board
-    if board is None:
+    node_devices = None if node is None else node.board
+    if node_devices is None:
         return None
-    indexes = (board.ids.index(device) for device in devices if device in board.ids)
-    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)
+    indexes = (node_devices.ids.index(device) for device in devices if device in node_devices.ids)
+    return next(
+        (node_devices.layout.positions[index] for index in indexes if node_devices.layout.kinds[index] == GPU), None
+    )
 
 
 def with_placement(
