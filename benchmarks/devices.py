@@ -11,8 +11,8 @@ from benchmarks.results import Result, percentile
 from rmctl.placement import (
     Amounts,
     Ask,
-    Atom,
     Claim,
+    DeviceView,
     FleetView,
     NodeView,
     Placed,
@@ -42,7 +42,7 @@ def a_node(name: str, random: Random) -> NodeView:
     kind = random.randrange(3)
     model, vram = MODELS[kind]
     gpus = [
-        Atom(f"{name}-{at}", "gpu", (("gpuModel", model), ("vramGiB", vram)), at // 4, position=at)
+        DeviceView(f"{name}-{at}", "gpu", (("gpuModel", model), ("vramGiB", vram)), at // 4, position=at)
         for at in range(GPUS_PER_NODE)
     ]
     links = {

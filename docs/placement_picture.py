@@ -9,8 +9,8 @@ from typing import NamedTuple
 from rmctl.placement import (
     Amounts,
     Ask,
-    Atom,
     Claim,
+    DeviceView,
     FleetView,
     NodeView,
     PoolPolicy,
@@ -65,7 +65,7 @@ def fleet() -> FleetView:
         ("box", 0, False, 0, ()),
         ("old", 0, False, 0, ("cordoned",)),
     ):
-        gpus = [Atom(f"{name}-{index}", "gpu", position=index) for index in range(gpu_count)]
+        gpus = [DeviceView(f"{name}-{index}", "gpu", position=index) for index in range(gpu_count)]
         ids = [gpu.id for gpu in gpus]
         links = {(a, b): "NV4" if linked else "PHB" for a in ids for b in ids if a < b}
         view.put_node(

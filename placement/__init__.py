@@ -3,7 +3,7 @@
 from rmctl.placement.amounts import NOTHING, Amounts
 from rmctl.placement.claims import Granted, claim_for
 from rmctl.placement.devices.matching import Ask
-from rmctl.placement.devices.topology import WHOLE, Atom, NodeDevices, node_devices
+from rmctl.placement.devices.topology import WHOLE, DeviceView, NodeDevices, node_devices
 from rmctl.placement.errors import InvalidRequest, PlacementError
 from rmctl.placement.filters import Rejection
 from rmctl.placement.fleet import FleetView
@@ -37,8 +37,8 @@ __all__ = [
     "Amounts",
     "Answer",
     "Ask",
-    "Atom",
     "Claim",
+    "DeviceView",
     "FleetView",
     "Forbid",
     "Granted",

@@ -17,7 +17,7 @@ from rmctl.placement import (
     CONTAINER_OPTIONS,
     PROCESS,
     Amounts,
-    Atom,
+    DeviceView,
     Shape,
     capability_labels,
     driver_label,
@@ -75,7 +75,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     reported = dict.fromkeys((*capability_labels(shape.capabilities), *map(driver_label, drivers)), "1")
     reported |= permission_labels(machine.allow, drivers)
     gpus = [
-        Atom(gpu.id, GPU, tuple(gpu.attributes.items()), position=position)
+        DeviceView(gpu.id, GPU, tuple(gpu.attributes.items()), position=position)
         for position, gpu in enumerate(planned_devices(shape))
     ]
     devices = node_devices(gpus) if gpus else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.placement import Amounts, Atom, Claim, NodeDevices, NodeView, Spare, node_devices
+from rmctl.placement import Amounts, Claim, DeviceView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.records.allocation import Allocation
@@ -53,13 +53,13 @@ def node_devices_of(devices: Sequence[Device]) -> NodeDevices | None:
     if not devices:
         return None
     positions: dict[str, int] = {}
-    atoms = []
+    views = []
     for device in devices:
         position = positions[device.kind] = positions.get(device.kind, -1) + 1
         attributes = tuple(sorted(device.attributes.items()))
         fields = (attributes, device.numa, device.healthy, device.bookable, device.parent)
-        atoms.append(Atom(device.id, device.kind, *fields, position))
-    return node_devices(atoms, {(device.id, other): link for device in devices for other, link in device.links.items()})
+        views.append(DeviceView(device.id, device.kind, *fields, position))
+    return node_devices(views, {(device.id, other): link for device in devices for other, link in device.links.items()})
 
 
 def spare_of(spec: NodeSpec, status: NodeStatus) -> Spare | None:

@@ -17,7 +17,7 @@ LINKS = ("?", "SYS", "NODE", "PHB", "PXB", "PIX", "NV")
 UNKNOWN, NV = 0, len(LINKS) - 1
 
 
-class Atom(NamedTuple):
+class DeviceView(NamedTuple):
     """A device that can be allocated whole or in thousandths.
 
     `parent` is the physical GPU of a MIG instance. `position` is the device's index within its class, in the order that
@@ -75,13 +75,13 @@ class NodeDevices:
         return hash(self.ids)
 
 
-def node_devices(atoms: Iterable[Atom], links: Mapping[tuple[str, str], str] | None = None) -> NodeDevices:
+def node_devices(devices: Iterable[DeviceView], links: Mapping[tuple[str, str], str] | None = None) -> NodeDevices:
     """Build a node's devices and their topology.
 
     `links` maps a pair of device ids, in either order, to the type of link between them. A link that is missing, or
     whose type is not recognized, is treated as unknown.
     """
-    ordered = sorted(atoms)
+    ordered = sorted(devices)
     ids = tuple(device.id for device in ordered)
     known = {frozenset(pair): link_rank(link_type) for pair, link_type in (links or {}).items()}
     parts = tuple(
@@ -100,7 +100,7 @@ def link_rank(link_type: str) -> int:
     return LINKS.index(normalized) if normalized in LINKS else UNKNOWN
 
 
-def _link(a: Atom, b: Atom, known: Mapping[frozenset[str], int]) -> int:
+def _link(a: DeviceView, b: DeviceView, known: Mapping[frozenset[str], int]) -> int:
     """Return the link rank between two devices. Partitions of the same GPU have the best link."""
     if a.parent is not None and a.parent == b.parent:
         return NV

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from rmctl.placement import Ask, Atom, NodeDevices, node_devices
+from rmctl.placement import Ask, DeviceView, NodeDevices, node_devices
 from rmctl.resources.selectors import parse_devices
 from tests.support.placement_worlds import a_node
 
@@ -23,7 +23,7 @@ def gpu_inventory(
     """GPUs gpu-00, gpu-01, …. `links` is one link type for all pairs, or one per pair; unlisted pairs are unknown."""
     numa_nodes, unhealthy = list(numa) or [0] * count, set(sick)
     devices = [
-        Atom(
+        DeviceView(
             f"{name}-{index:02}",
             "gpu",
             tuple(sorted(attributes.items())),

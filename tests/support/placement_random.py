@@ -17,8 +17,8 @@ from rmctl.placement import (
     WHOLE,
     Amounts,
     Ask,
-    Atom,
     Claim,
+    DeviceView,
     FleetView,
     Forbid,
     NodeDevices,
@@ -87,7 +87,7 @@ class Source:
         """Up to four GPUs and a NIC. There are only four hardware layouts, so many nodes share one."""
         kind = Random(self.any(1, 2, 3, 4))
         devices = [
-            Atom(
+            DeviceView(
                 f"{node}-{at}",
                 "nic" if at == 4 else "gpu",
                 tuple(sorted({"model": kind.choice("ab"), "vram": kind.choice(("24", "48"))}.items()))[

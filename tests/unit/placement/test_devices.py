@@ -11,8 +11,8 @@ from rmctl.placement import (
     WEIGHTED,
     Amounts,
     Ask,
-    Atom,
     Claim,
+    DeviceView,
     InvalidRequest,
     Placed,
     PoolPolicy,
@@ -50,12 +50,12 @@ def holds(node, *indexes, units=1000, **fields):
 def test_each_filter_alone_excludes_a_device():
     """The filters are class, window, health, bookability and selector. Only the last device passes them all."""
     devices = [
-        Atom("a", "nic", (("model", "x"),)),
-        Atom("b", "gpu", (("model", "x"),)),
-        Atom("c", "gpu", (("model", "x"),), healthy=False),
-        Atom("d", "gpu", (("model", "x"),), bookable=False),
-        Atom("e", "gpu", (("model", "y"),)),
-        Atom("f", "gpu", (("model", "x"),)),
+        DeviceView("a", "nic", (("model", "x"),)),
+        DeviceView("b", "gpu", (("model", "x"),)),
+        DeviceView("c", "gpu", (("model", "x"),), healthy=False),
+        DeviceView("d", "gpu", (("model", "x"),), bookable=False),
+        DeviceView("e", "gpu", (("model", "y"),)),
+        DeviceView("f", "gpu", (("model", "x"),)),
     ]
     node = a_node("a", board=node_devices(devices))
     busy = a_claim("a", devices=(("b", 1000),))
@@ -211,7 +211,7 @@ def test_nvlink_sets_avoid_a_device_that_another_request_needs():
     node = a_node(
         "a",
         board=node_devices(
-            [Atom(f"g{at}", "gpu", (("big", str(at == 1)),)) for at in range(5)],
+            [DeviceView(f"g{at}", "gpu", (("big", str(at == 1)),)) for at in range(5)],
             {("g0", "g1"): "NV4", ("g0", "g2"): "NV4", ("g3", "g4"): "NV4"},
         ),
     )
@@ -336,7 +336,7 @@ def test_selector_shortage_also_reports_the_unfiltered_count():
 
 def test_competing_requests_are_all_satisfied():
     """The first request could use either GPU, so it leaves the only matching GPU to the second."""
-    devices = [Atom("a", "gpu", (("model", "x"),)), Atom("b", "gpu", (("model", "y"),))]
+    devices = [DeviceView("a", "gpu", (("model", "x"),)), DeviceView("b", "gpu", (("model", "y"),))]
     node = a_node("a", board=node_devices(devices))
     assert assigned(gpus(1), gpus(1, "model = x"), nodes=[node]) == ["b", "a"]
     result = assigned(gpus(1, "model = x"), gpus(1, "model = x"), nodes=[node])
@@ -374,13 +374,13 @@ def grown(layout, mask, count, limits, seed):
     chosen = [seed]
     while len(chosen) < count:
         candidates = [
-            atom
-            for atom in bits(mask)
-            if atom not in chosen and within_limits(sum(1 << a for a in (*chosen, atom)), limits)
+            a_device
+            for a_device in bits(mask)
+            if a_device not in chosen and within_limits(sum(1 << a for a in (*chosen, a_device)), limits)
         ]
         if not candidates:
             return None
-        nearest = {atom: min(layout.links[atom][other] for other in chosen) for atom in candidates}
+        nearest = {a_device: min(layout.links[a_device][other] for other in chosen) for a_device in candidates}
         chosen.append(min(candidates, key=lambda at: (-nearest[at], layout.numa[at] != layout.numa[seed], at)))
     return tuple(sorted(chosen))
 
