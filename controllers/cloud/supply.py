@@ -17,7 +17,7 @@ NO_CATALOG = TierCatalog()
 class SupplyReader(Protocol):
     def catalogs(self, pool: str) -> Mapping[str, TierCatalog]: ...
 
-    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]: ...
+    def launch_backoffs(self, pool: str) -> Sequence[LaunchBackoff]: ...
 
     def hourly_cost(self, pool: str) -> float: ...
 
@@ -28,13 +28,13 @@ class Supply:
 
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
     """Keyed by tier name."""
-    sold_out: Sequence[LaunchBackoff] = ()
+    launch_backoffs: Sequence[LaunchBackoff] = ()
     spent: float = 0.0
     """The total hourly price of the pool's instances."""
 
     @classmethod
     def of(cls, reader: SupplyReader, pool: str) -> Supply:
-        return cls(reader.catalogs(pool), reader.sold_out(pool), reader.hourly_cost(pool))
+        return cls(reader.catalogs(pool), reader.launch_backoffs(pool), reader.hourly_cost(pool))
 
     def catalog(self, tier: Tier) -> TierCatalog:
         return self.catalogs.get(tier.name, NO_CATALOG)
@@ -74,7 +74,9 @@ class Supply:
     def backoffs(self, tier: Tier, instance_type: str) -> tuple[LaunchBackoff, ...]:
         """Return the backoffs that apply to this type, including tier-wide backoffs."""
         return tuple(
-            entry for entry in self.sold_out if entry.tier == tier.name and entry.instance_type in ("", instance_type)
+            entry
+            for entry in self.launch_backoffs
+            if entry.tier == tier.name and entry.instance_type in ("", instance_type)
         )
 
 

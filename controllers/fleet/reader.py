@@ -189,7 +189,7 @@ class FleetReader(Reader):
         """Return the latest provider catalogs for the pool's elastic tiers, keyed by tier name."""
         return current_catalogs(self._tx, pool, self.scheduling())
 
-    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]:
+    def launch_backoffs(self, pool: str) -> Sequence[LaunchBackoff]:
         """Return the locations that currently have insufficient capacity for an instance type."""
         return machines.list_unavailable(self._tx, pool)
 

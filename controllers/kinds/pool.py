@@ -73,7 +73,7 @@ class PoolView:
     clouds: frozenset[str] = frozenset()
     """The tier kinds for which this server can launch instances."""
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
-    sold_out: Sequence[LaunchBackoff] = ()
+    launch_backoffs: Sequence[LaunchBackoff] = ()
     costs: Mapping[str, TierCost] = field(default_factory=dict)
     """Keyed by tier name."""
     spares: SparePool | None = None
@@ -82,7 +82,7 @@ class PoolView:
 
     @property
     def supply(self) -> Supply:
-        return Supply(self.catalogs, self.sold_out, sum(cost.per_hour for cost in self.costs.values()))
+        return Supply(self.catalogs, self.launch_backoffs, sum(cost.per_hour for cost in self.costs.values()))
 
 
 class PoolController:
@@ -108,7 +108,7 @@ class PoolController:
             unknown_criteria=reader.scheduling().unknown_criteria(resource.spec),
             clouds=reader.scheduling().clouds,
             catalogs=reader.catalogs(resource.name),
-            sold_out=reader.sold_out(resource.name),
+            launch_backoffs=reader.launch_backoffs(resource.name),
             costs=reader.costs(resource.name),
             spares=reader.by_name(SparePool, resource.name),
         )
@@ -151,7 +151,7 @@ class PoolController:
         )
         checks = [reclaim.at + HOUR - facts.now for reclaim in reclaims]
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
-        checks += [entry.until - facts.now for entry in view.sold_out]
+        checks += [entry.until - facts.now for entry in view.launch_backoffs]
         checks += [_refused_at(tier.refused) + HOUR - facts.now for tier in tiers if tier.refused is not None]
         checks += [BRAKE_POLL_SECONDS] if silent.exceeds(resource.spec.brake) else []
         changed = resource.generation != resource.status.observed_generation
@@ -194,7 +194,7 @@ def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff
     The rejection outlasts its backoff. It clears once a later launch succeeds, or after an hour without an attempt.
     """
     last = next((status.refused for status in pool.status.tiers if status.name == tier.name), None)
-    backoffs = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code == "CREDENTIALS"]
+    backoffs = [entry for entry in view.launch_backoffs if entry.tier == tier.name and entry.code == "CREDENTIALS"]
     if backoffs:
         latest = max(backoffs, key=lambda entry: entry.until)
         last = BackOff(instance_type=latest.instance_type, zone=latest.place, until=latest.until, reason=latest.reason)
@@ -229,7 +229,7 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
     """Return the pool's provider problems, keyed by ProviderDegraded reason, most severe first."""
     problems: dict[str, tuple[str, str]] = {}
     kinds = {tier.name: tier.kind for tier in pool.spec.tiers}
-    for entry in view.sold_out:
+    for entry in view.launch_backoffs:
         if entry.code == UNREACHABLE and _last_launch(view, entry.tier) > entry.until - UNREACHABLE_BACKOFF_SECONDS:
             continue
         if entry.code in DEGRADED_BY_CODE and entry.tier in kinds:
@@ -245,7 +245,9 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
             problems[trouble.reason] = node.spec.provider, trouble.message
     refusals = {status.name: status.refused.reason for status in tiers if status.refused is not None}
     for tier in pool.spec.tiers:
-        shortages = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code in CAPACITY_ERROR_CODES]
+        shortages = [
+            entry for entry in view.launch_backoffs if entry.tier == tier.name and entry.code in CAPACITY_ERROR_CODES
+        ]
         stock = Supply(view.catalogs, shortages)
         if tier.name in refusals:
             problems["BadCredentials"] = tier.kind, refusals[tier.name]
@@ -286,7 +288,7 @@ def _tier(tier: Tier, view: PoolView, default_tier: str, refused: BackOff | None
     """Build a tier's status. Nodes without a tier belong to the fixed tier."""
     nodes = [node for node in view.nodes if (node.spec.tier or default_tier) == tier.name]
     launched = [node for node in nodes if node.spec.provider != "agent" and not _is_abandoned(node)]
-    backoffs = (entry for entry in view.sold_out if entry.tier == tier.name)
+    backoffs = (entry for entry in view.launch_backoffs if entry.tier == tier.name)
     return TierStatus(
         name=tier.name,
         nodes=len(nodes),
@@ -329,7 +331,7 @@ def _conditions(
         if unconfigured
         else ""
     )
-    backoffs = "".join(f"; {text}" for text in _describe_backoffs(view.sold_out))
+    backoffs = "".join(f"; {text}" for text in _describe_backoffs(view.launch_backoffs))
     if view.unknown_criteria:
         unknown = ", ".join(f'"{name}"' for name in view.unknown_criteria)
         notes += f"; its ranking names {unknown}, which is ignored because no plugin provides it"

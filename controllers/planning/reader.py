@@ -16,9 +16,9 @@ class PlanReader(FleetReader):
     def __init__(self, tx: Tx, fleet: Fleet) -> None:
         super().__init__(tx, fleet, 0.0)
 
-    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]:
+    def launch_backoffs(self, pool: str) -> Sequence[LaunchBackoff]:
         """Return the pool's launch backoffs, or none if the previewed change modifies the pool.
 
         Applying a pool change clears its backoffs. A draft transaction discards that write, so it is emulated here.
         """
-        return () if has_new_spec(self._tx, Ref("pool", pool)) else super().sold_out(pool)
+        return () if has_new_spec(self._tx, Ref("pool", pool)) else super().launch_backoffs(pool)

@@ -90,11 +90,11 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
-    sold_out = tuple(LaunchBackoff(**backoff) for backoff in inputs.get("soldOut", ()))
+    launch_backoffs = tuple(LaunchBackoff(**backoff) for backoff in inputs.get("soldOut", ()))
     catalogs = replayed_catalogs(tx, job.spec.pool, inputs)
     if catalogs is None:
         return Replay(None, decided, {}, "the catalog that it used is no longer retained")
-    supply = Supply(catalogs, sold_out, inputs.get("spent", 0.0))
+    supply = Supply(catalogs, launch_backoffs, inputs.get("spent", 0.0))
     policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
     policy = with_closed_tiers(policy, inputs.get("closedTiers", {}))
     replayed = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()

@@ -41,13 +41,13 @@ _costs = prepared(
 _unconnected = prepared(
     select(machines.c.node).where(machines.c.node.not_in(select(node_facts.c.node))).order_by(machines.c.node)
 )
-_sold_out = prepared(
+_select_backoffs = prepared(
     select(sold_out)
     .where(sold_out.c.pool == bindparam("pool"), sold_out.c.until > bindparam("now"))
     .order_by(sold_out.c.tier, sold_out.c.instance_type, sold_out.c.place)
 )
 _put = insert(sold_out)
-_put_sold_out = prepared(
+_put_backoff = prepared(
     _put.on_conflict_do_update(
         index_elements=["pool", "tier", "instance_type", "place"],
         set_={name: _put.excluded[name] for name in ("until", "reason", "code", "wasted_seconds")},
@@ -55,7 +55,7 @@ _put_sold_out = prepared(
 )
 _delete_expired = prepared(delete(sold_out).where(sold_out.c.until <= bindparam("now")))
 _forget = prepared(delete(machines).where(machines.c.node == bindparam("n")))
-_forget_sold_out = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
+_delete_pool_backoffs = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
 
 
 def record_launch(tx: Tx, machine: LaunchRequest) -> None:
@@ -128,15 +128,15 @@ def list_unconnected(tx: Tx) -> tuple[str, ...]:
 def mark_unavailable(tx: Tx, place: LaunchBackoff) -> None:
     """Record that a location is out of capacity for an instance type, until the entry expires."""
     tx.write(_delete_expired, {"now": tx.now})
-    tx.write(_put_sold_out, place.__dict__)
+    tx.write(_put_backoff, place.__dict__)
 
 
 def clear_unavailable(tx: Tx, pool: str) -> None:
-    tx.write(_forget_sold_out, {"p": pool})
+    tx.write(_delete_pool_backoffs, {"p": pool})
 
 
 def list_unavailable(tx: Tx, pool: str) -> tuple[LaunchBackoff, ...]:
-    return tuple(map(_place_of, tx.execute(_sold_out, {"pool": pool, "now": tx.now})))
+    return tuple(map(_place_of, tx.execute(_select_backoffs, {"pool": pool, "now": tx.now})))
 
 
 def _place_of(row: Any) -> LaunchBackoff:

@@ -117,7 +117,7 @@ class JobStage:
     abandoned: frozenset[str] = frozenset()
     ending: dict[str, float] = field(default_factory=dict)
     scheduling: Scheduling = DEFAULT_SCHEDULING
-    sold_out: list[LaunchBackoff] = field(default_factory=list)
+    launch_backoffs: list[LaunchBackoff] = field(default_factory=list)
     spent: float = 0.0
     machines: dict[str, LaunchRequest] = field(default_factory=dict)
     gone: bool = False
@@ -198,7 +198,7 @@ class JobStage:
             slots=tuple(self.slots.values()),
             interrupted=self.interrupted,
             scheduling=self.scheduling,
-            supply=Supply(sold_out=tuple(self.sold_out), spent=self.spent),
+            supply=Supply(launch_backoffs=tuple(self.launch_backoffs), spent=self.spent),
             urgent=self.urgent,
             abandoned=self.abandoned,
             evicting=dict(self.ending),

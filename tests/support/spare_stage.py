@@ -47,7 +47,7 @@ class SpareStage:
     closed: dict[str, set[str]] = field(default_factory=dict)
     claimed: set[str] = field(default_factory=set)
     clouds: frozenset[str] = frozenset({"aws"})
-    sold_out: list[LaunchBackoff] = field(default_factory=list)
+    launch_backoffs: list[LaunchBackoff] = field(default_factory=list)
     deleted: bool = False
     generation: int = 1
 
@@ -69,7 +69,7 @@ class SpareStage:
             ],
             images=self.images,
             provisioner=Provisioner(
-                self._pool(), Scheduling(clouds=self.clouds), Supply({}, self.sold_out, 0.1 * len(self.machines))
+                self._pool(), Scheduling(clouds=self.clouds), Supply({}, self.launch_backoffs, 0.1 * len(self.machines))
             ),
             tier_nodes=len(self.machines),
         )

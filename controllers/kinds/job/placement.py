@@ -451,8 +451,8 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         **({"scheduling": settings} if settings else {}),
         **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
         **(
-            {"soldOut": [entry.__dict__ for entry in builder.view.supply.sold_out]}
-            if builder.view.supply.sold_out
+            {"soldOut": [entry.__dict__ for entry in builder.view.supply.launch_backoffs]}
+            if builder.view.supply.launch_backoffs
             else {}
         ),
         **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
@@ -520,7 +520,7 @@ def _next_plan_at(builder: DecisionBuilder) -> float:
     view = builder.view
     times = [builder.now + retry_seconds(view.waiting_jobs)]
     if view.waiting_jobs <= LARGE_BACKLOG:
-        times += [entry.until for entry in view.supply.sold_out if entry.code == SKIPPED]
+        times += [entry.until for entry in view.supply.launch_backoffs if entry.code == SKIPPED]
     return min(times)
 
 

@@ -95,9 +95,9 @@ def after_launch_failure(
         LaunchBackoff(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
         for instance_type, place in _affected(rule.scope, node, pool, tier, supply)
     )
-    entries = _merged(supply.sold_out, (changed(first, wasted_seconds=seconds), *others))
+    entries = _merged(supply.launch_backoffs, (changed(first, wasted_seconds=seconds), *others))
     entries = _merged(entries, tuple(_skipped_tiers(pool, entries, now)))
-    return tuple(entry for entry in entries if entry not in supply.sold_out)
+    return tuple(entry for entry in entries if entry not in supply.launch_backoffs)
 
 
 def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBackoff, ...]:
@@ -107,7 +107,7 @@ def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBac
     """
     return tuple(
         changed(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
-        for entry in supply.sold_out
+        for entry in supply.launch_backoffs
         if (entry.tier, entry.code) == (node.spec.tier, UNREACHABLE)
         and entry.until < now + UNREACHABLE_RENEWAL_SECONDS / 2
     )

@@ -97,7 +97,7 @@ def test_job_is_unschedulable_if_the_provider_is_not_configured():
 
 def test_zone_with_insufficient_capacity_is_skipped():
     env = elastic()
-    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
+    env.launch_backoffs.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
     env.run()
     assert [machine.spec["zone"] for machine in env.machines.values()] == ["b"]
 
@@ -124,7 +124,7 @@ def test_job_reports_an_exceeded_budget_and_launches_a_cheaper_type():
 def test_oci_instance_gets_a_zone_and_the_regional_subnet():
     env = elastic(kind="oci", machine={"image": "i", "subnets": ["net"]})
     env.scheduling = Scheduling(clouds=frozenset({"oci"}))
-    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
+    env.launch_backoffs.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
     env.run()
     (machine,) = env.machines.values()
     assert (machine.spec["zone"], machine.spec["subnet"]) == ("b", "net")
@@ -212,7 +212,7 @@ def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, rea
     assert avoided_places_of(decision) == backoffs
     assert avoided_places_of(NodeController().decide(a_machine(decision.status), booted, Facts(NOW + 1))) == ()
     env = elastic()
-    env.sold_out += backoffs
+    env.launch_backoffs += backoffs
     env.run()
     assert len(env.machines) == (reason is None)
 
@@ -223,7 +223,9 @@ def test_full_tier_and_insufficient_capacity_are_reported():
     full = "the pool has no nodes; tier spot cannot launch an instance: it is at its node limit (0 of 0)"
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", full)
     env = elastic(zones=["a"])
-    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
+    env.launch_backoffs.append(
+        LaunchBackoff("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity")
+    )
     env.run()
     avoided = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
     assert (

@@ -57,10 +57,10 @@ def names(tier: Tier) -> list[str]:
     return [shape.instance_type for shape in shapes_of(tier, CATALOG)]
 
 
-def launched(tier: Tier, *sold_out: LaunchBackoff, budget: float | None = None, **requirements: Any) -> str:
+def launched(tier: Tier, *launch_backoffs: LaunchBackoff, budget: float | None = None, **requirements: Any) -> str:
     """The instance type launched for a job, or the reason why none is."""
     pool = PoolSpec.model_validate({"tiers": [tier], "limits": {"spendPerHour": budget}})
-    policy = policy_of(pool, Scheduling(clouds=frozenset({"aws"})), supply=Supply({"cloud": CATALOG}, sold_out))
+    policy = policy_of(pool, Scheduling(clouds=frozenset({"aws"})), supply=Supply({"cloud": CATALOG}, launch_backoffs))
     fleet, spec = FleetView(), JobSpec.model_validate(a_job_spec(requirements=requirements))
     request = request_for(Ref("job", "b.primary.web", "default"), spec, (), fleet)
     result = place(request, fleet, policy).answer

@@ -42,7 +42,9 @@ def fail(
     pool: PoolSpec, code: str, seconds: float = 0, *known: LaunchBackoff, tier: str = "one"
 ) -> tuple[LaunchBackoff, ...]:
     failure = LaunchFailure(code, "provider message", "", accepted=code == "BOOT_TIMEOUT")
-    return backoff.after_launch_failure(failure, seconds, launched(pool, tier), pool, Supply(sold_out=known), NOW)
+    return backoff.after_launch_failure(
+        failure, seconds, launched(pool, tier), pool, Supply(launch_backoffs=known), NOW
+    )
 
 
 @pytest.mark.parametrize(

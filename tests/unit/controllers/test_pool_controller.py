@@ -106,7 +106,7 @@ def test_tier_with_an_unconfigured_provider_is_reported() -> None:
     [
         ({}, {}, {}, "NoFit"),
         ({"maxNodes": 0}, {}, {}, "AtMaxNodes"),
-        ({}, {}, {"sold_out": [LaunchBackoff("local", "spot", "m5.xlarge", "", NOW + 60)]}, "OutOfStock"),
+        ({}, {}, {"launch_backoffs": [LaunchBackoff("local", "spot", "m5.xlarge", "", NOW + 60)]}, "OutOfStock"),
         ({}, {"spendPerHour": 0.3}, {"costs": {"spot": TierCost(0.2, 1)}}, "SpendCeiling"),
     ],
 )
@@ -129,7 +129,7 @@ def test_zones_with_the_same_launch_error_are_reported_together() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b", "c"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     refused = [LaunchBackoff("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
-    updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
+    updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), launch_backoffs=refused)
     message = "1 job waiting; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
     assert condition_of(updated, "CapacityShort") == ("True", "NoFit", message)
 
@@ -156,7 +156,7 @@ def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_re
 ) -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
-    updated, decision = decide(pool, clouds=frozenset({"aws"}), sold_out=refused)
+    updated, decision = decide(pool, clouds=frozenset({"aws"}), launch_backoffs=refused)
     state, ready = condition_of(updated, "ProviderDegraded"), condition_of(updated)
     assert (state and state[:2]) == (reason and ("True", reason))
     assert ready is not None
@@ -172,7 +172,7 @@ def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes(
     """The backoff expires after five minutes, but that does not prove that the credentials are valid."""
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
     refused = LaunchBackoff("local", "spot", "m5.xlarge", "a", NOW + 300, "provider message", "CREDENTIALS")
-    pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), sold_out=[refused])
+    pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), launch_backoffs=[refused])
     degraded = ("True", "BadCredentials", "aws is rejecting the server's credentials: provider message")
     pool, decision = decide(pool, now=NOW + 300)
     assert (condition_of(pool, "ProviderDegraded"), decision.requeue_after) == (degraded, 3300)
@@ -185,7 +185,7 @@ def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes(
     assert condition_of(older, "ProviderDegraded") == degraded
     launched, _ = decide(pool, now=NOW + 310, nodes=[a_machine(NOW + 305)])
     assert condition_of(launched, "ProviderDegraded") == RECOVERED
-    again, _ = decide(pool, now=NOW + 310, sold_out=[replace(refused, until=NOW + 610)])
+    again, _ = decide(pool, now=NOW + 310, launch_backoffs=[replace(refused, until=NOW + 610)])
     for now, state in ((NOW + 3900, degraded), (NOW + 3910, RECOVERED)):
         assert condition_of(decide(again, now=now)[0], "ProviderDegraded") == state
 
@@ -292,6 +292,6 @@ def test_an_outage_is_over_once_a_later_launch_has_succeeded(launched_at: float,
     ]
     avoided = LaunchBackoff("local", "spot", "", "", NOW + 150, "down", "UNREACHABLE")
     pool = Pool(Ref("pool", "local"), "p", 1, 1, PoolSpec.model_validate(a_pool(tiers=[CLOUD])), PoolStatus())
-    pool, _ = decide(pool, nodes=nodes, sold_out=[avoided], clouds=frozenset({"aws"}))
+    pool, _ = decide(pool, nodes=nodes, launch_backoffs=[avoided], clouds=frozenset({"aws"}))
     message = "1 node, 0 of 4 vCPU claimed, 1 abandoned launch" + "; aws is not responding: down" * degraded
     assert condition_of(pool) == ("True", "HasCapacity", message)

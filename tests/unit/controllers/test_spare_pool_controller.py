@@ -180,7 +180,7 @@ def test_instance_terminated_while_booting_counts_as_a_failed_launch():
 
 
 def test_launch_is_retried_when_the_insufficient_capacity_backoff_expires():
-    env = SpareStage(sold_out=[LaunchBackoff("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
+    env = SpareStage(launch_backoffs=[LaunchBackoff("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
     decision = env.run()
     assert (machines_of(decision), decision.requeue_after) == ((), 20)
     message = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"
