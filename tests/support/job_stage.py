@@ -107,7 +107,7 @@ class JobStage:
     missing_secret: str | None = None
     drains: dict[str, Drain] = field(default_factory=dict)
     fleet: FleetView = field(default_factory=FleetView)
-    unheard: frozenset[str] = frozenset()
+    unconnected: frozenset[str] = frozenset()
     agents_expected: bool = False
     clock_set_at: float | None = None
     migrations: list[Migration] = field(default_factory=list)
@@ -192,7 +192,7 @@ class JobStage:
             missing_secret=self.missing_secret,
             drains=dict(self.drains),
             fleet=self.fleet,
-            unheard=self.unheard,
+            unconnected=self.unconnected,
             agents_expected=self.agents_expected,
             migrations=tuple(self.migrations),
             slots=tuple(self.slots.values()),

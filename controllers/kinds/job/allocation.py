@@ -50,7 +50,7 @@ def placement_request(
         [sibling.job for sibling in view.siblings],
         fleet,
         ever_ran=status.ever_ran,
-        excluded={**dict.fromkeys(view.unheard, messages.NOT_CONNECTED), **refused, **avoided, **lost},
+        excluded={**dict.fromkeys(view.unconnected, messages.NOT_CONNECTED), **refused, **avoided, **lost},
         second_chance=_second_chances(status, view, refusals, now) - lost.keys(),
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view),
@@ -67,7 +67,7 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
     refused = {refusal.node for refusal in refusals}
     fallbacks = avoided if status.excluded_cause == "failed" else frozenset()
     if status.plans or not fallbacks:
-        fallbacks |= view.unheard - refused
+        fallbacks |= view.unconnected - refused
     if now is not None and status.plans:
         # More retries would keep a cloud instance from ever becoming idle.
         retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))

@@ -292,7 +292,9 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:
     """Return True if an unschedulable job would not fit in an empty pool. A queue would otherwise have accepted it."""
     view = builder.view
-    return view.turn is not None and pool.spec.elastic_tier is None and not (view.unheard or builder.status.refusals)
+    return (
+        view.turn is not None and pool.spec.elastic_tier is None and not (view.unconnected or builder.status.refusals)
+    )
 
 
 def _assign(builder: DecisionBuilder, provisioner: Provisioner, request: Request, fleet: FleetView) -> Assignment:
@@ -431,7 +433,7 @@ def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) ->
 def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
     """Return True if the job fits only on nodes that lack its program, so that waiting will not help."""
     refused = {refusal.node for refusal in known_refusals(builder.status, builder.now)}
-    if not refused or builder.view.unheard:
+    if not refused or builder.view.unconnected:
         return False
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
     result = plan(changed(request, excluded=excluded), fleet, policy)
@@ -449,7 +451,7 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         "now": builder.now,
         **builder.facts.seen,
         **({"scheduling": settings} if settings else {}),
-        **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
+        **({"unheard": len(builder.view.unconnected)} if builder.view.unconnected else {}),
         **(
             {"soldOut": [entry.__dict__ for entry in builder.view.supply.launch_backoffs]}
             if builder.view.supply.launch_backoffs

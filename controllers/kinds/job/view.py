@@ -125,7 +125,7 @@ class JobView:
     """The drains of the job's nodes."""
     fleet: FleetView = field(default_factory=FleetView)
     scheduling: Scheduling = DEFAULT_SCHEDULING
-    unheard: frozenset[str] = frozenset()
+    unconnected: frozenset[str] = frozenset()
     """Nodes that may be down, because they have not connected since server startup while others in the pool have."""
     agents_expected: bool = False
     """The server has just started, and none of the pool's agents has connected yet."""
@@ -187,7 +187,7 @@ class JobView:
 
 def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
-    unheard, all_unheard = reader.unconnected_nodes(job.spec.pool)
+    unconnected, all_unconnected = reader.unconnected_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
@@ -212,8 +212,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         outranked=reader.is_outranked(job),
         turn=None if job.spec.node_service else reader.turn(job),
         scheduling=reader.scheduling(),
-        unheard=frozenset() if all_unheard else unheard,
-        agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
+        unconnected=frozenset() if all_unconnected else unconnected,
+        agents_expected=all_unconnected and reader.now < reader.server_started_at + RECONNECT_SECONDS,
         unbooked=reader.unbooked_reservations(job.spec.pool, job.project),
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
         replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],

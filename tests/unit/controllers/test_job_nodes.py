@@ -294,7 +294,7 @@ def test_indeterminate_start_blocks_a_new_start_under_stop() -> None:
 
 def test_node_without_a_heartbeat_since_server_start_is_a_last_resort() -> None:
     def placed(vcpu: int) -> str | None:
-        env = JobStage(unheard=frozenset({"node-a"})).node("node-a").node("node-b", vcpu=vcpu)
+        env = JobStage(unconnected=frozenset({"node-a"})).node("node-a").node("node-b", vcpu=vcpu)
         env.run()
         return env.job.status.node
 

@@ -136,7 +136,7 @@ def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
         devices = tuple(booking.device for booking in array.allocations[slot.instance].devices)
         if node is None or not node.booted or are_planned(devices):
             continue  # the node enqueues the job once it has booted
-        if slot.node in builder.view.unheard:
+        if slot.node in builder.view.unconnected:
             array.requeue(CONNECT_POLL_SECONDS)
         elif not dispenser.has_tasks_for(slot):
             array.requeue(RETRY_SECONDS)

@@ -182,7 +182,7 @@ def _request(member: DecisionBuilder, fleet: FleetView) -> Request:
 
 def _never_fits(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
     """Return True if waiting for other jobs to end will not help. That is unknown until every node has reported."""
-    return not builder.view.unheard and not fits_when_empty(requests, fleet, policy)
+    return not builder.view.unconnected and not fits_when_empty(requests, fleet, policy)
 
 
 def _lacks_program(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
