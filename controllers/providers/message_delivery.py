@@ -39,7 +39,7 @@ DEADLINE_SECONDS = 30.0
 """The timeout for a whole attempt, including name resolution, connecting, TLS, and all requests and responses."""
 CONNECT_SECONDS = 15.0
 FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 600.0
-GIVE_UP_SECONDS = 3600.0
+DELIVERY_TIMEOUT_SECONDS = 3600.0
 NO_MAIL = "the server has no [mail] settings"
 
 Secrets = Callable[[str, str, str], str | None]
@@ -164,7 +164,7 @@ class MessageDriver:
         return Applied(effect.id)
 
     def _failed(self, effect: EffectRecord, reason: str) -> ApplyResult:
-        if self._environment.now() >= effect.created_at + GIVE_UP_SECONDS:
+        if self._environment.now() >= effect.created_at + DELIVERY_TIMEOUT_SECONDS:
             return Rejected(f"{reason}; gave up after an hour", "UNDELIVERED")
         return Deferred(reason, exponential_delay(effect.attempts, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS))
 

@@ -204,7 +204,7 @@ class World(JobStage):
         self._fence(name)
         if outage == "abandoned":
             self.alive = {instance: node for instance, node in self.alive.items() if node != name}
-        self.after(45).state(name, lost=True, given_up=outage == "abandoned")
+        self.after(45).state(name, lost=True, abandoned=outage == "abandoned")
 
     def _fence(self, name: str) -> None:
         """Instances that started under `onDisconnect: stop` are fenced, even if the policy has changed since."""
@@ -218,7 +218,7 @@ class World(JobStage):
         if not disconnected:
             return
         name = self.random.choice(sorted(disconnected))
-        self.state(name, connected=True, silent=False, lost=False, given_up=False)
+        self.state(name, connected=True, silent=False, lost=False, abandoned=False)
         for instance, row in list(self.instances.items()):
             if row.node == name and row.alive and instance not in self.alive:
                 self.report("exited", instance)

@@ -107,7 +107,7 @@ def node_goes_silent(mix: Mix) -> None:
     node.link.cut()
     world.disturb()
     if mix.pick(True, False):
-        world.client.given_up.add(node.name)
+        world.client.abandoned.add(node.name)
         mix.later(lambda: world.client.write(declare_lost), seconds=mix.pick(14.0, world.lost_seconds + 2))
     mix.later(node.link.restore, seconds=world.lost_seconds + mix.pick(0, 3, 8))
 

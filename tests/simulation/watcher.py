@@ -79,9 +79,9 @@ class Watcher:
         self._phases: dict[str, str] = {}
         self._phase_changed_at: dict[str, float] = {}
         self._reserved_at: dict[str, float] = {}
-        self._given_up_at: dict[str, frozenset[str]] = {}
+        self._declared_lost_at: dict[str, frozenset[str]] = {}
         """For each instance, the nodes that an operator had declared lost by the time it was placed."""
-        self._given_up: set[str] = set()
+        self._declared_lost: set[str] = set()
         self._abandoned: set[str] = set()
         """The nodes that have been lost, declared lost by an operator or deleted at any time."""
         self._announced: set[str] = set()
@@ -204,7 +204,7 @@ class Watcher:
                 self.moves.reported(resource)
             case Node():
                 phase, before = resource.status.phase, self._phases.get(resource.name)
-                (self._given_up.add if resource.status.given_up else self._given_up.discard)(resource.name)
+                (self._declared_lost.add if resource.status.given_up else self._declared_lost.discard)(resource.name)
                 (self._announced.add if is_reclaimed(resource) else self._announced.discard)(resource.name)
                 if resource.status.given_up:
                     self._release_moves_from(resource.name)
@@ -227,7 +227,7 @@ class Watcher:
                 and move.target is not None
                 and (move.source_node, move.phase) == (node, "stoppingSource")
             ):
-                self._given_up_at[move.target] |= {node}
+                self._declared_lost_at[move.target] |= {node}
 
     def _check_completion(self, before: Job | None, job: Job) -> None:
         """`completed` implies `exited` with code 0, both in the status and on the machine."""
@@ -282,7 +282,7 @@ class Watcher:
             and name not in self._announced
             and world.scheduler.monotonic - self._phase_changed_at[name] > RECONNECT_GRACE_SECONDS
         ]
-        if len(silent) >= MASS_FAILURE and not world.client.given_up and not world.counts["jumps"]:
+        if len(silent) >= MASS_FAILURE and not world.client.abandoned and not world.counts["jumps"]:
             world.fail(f"{node.name} is lost though {len(silent)} of {len(world.nodes)} nodes are silent")
 
     def _reserved(self, allocation: Allocation) -> None:
@@ -292,7 +292,7 @@ class Watcher:
         if self.clouds is not None:
             self.clouds.reserved(allocation)
         self._reserved_at[allocation.instance] = self._world.scheduler.monotonic
-        self._given_up_at[allocation.instance] = frozenset(self._given_up)
+        self._declared_lost_at[allocation.instance] = frozenset(self._declared_lost)
         ports = [p for a in self.allocations.values() if a.node == allocation.node for p in a.ports]
         if len(set(ports)) < len(ports):
             self._world.fail(f"a port of {allocation.node} is claimed twice")
@@ -341,7 +341,7 @@ class Watcher:
         if job is not None and job.spec.on_disconnect == "replace":
             rule = "replace"  # changed after the instance was prepared
         where = f"{other.facts.id} is running on {node.name}, and {command.instance} starts on {agent.name}"
-        if node.name in self._given_up_at.get(command.instance, ()):
+        if node.name in self._declared_lost_at.get(command.instance, ()):
             return
         if rule != "replace" or other.fenced:
             self._world.fail(f"a job with onDisconnect {'stop' if rule == 'replace' else rule} runs twice: {where}")

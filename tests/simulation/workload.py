@@ -52,7 +52,7 @@ class Client:
         self.acknowledged: dict[str, str | None] = {}
         self._overwritten: set[str] = set()
         """Bundles whose last write came from a request that had already timed out."""
-        self.given_up: set[str] = set()
+        self.abandoned: set[str] = set()
         """Nodes that an operator has declared lost."""
 
     def run(self) -> None:
@@ -351,20 +351,20 @@ class Client:
     def _interrupt(self) -> None:
         self._movers.interrupt()
 
-    def _give_up(self) -> None:
+    def _abandon(self) -> None:
         """Declare a disconnected node lost, as `rmctl node lost` does."""
         disconnected = [node for node in self._world.nodes if not node.link.open]
         if disconnected:
             ref = Ref("node", self._random.choice(disconnected).name)
-            self.given_up.add(ref.name)
+            self.abandoned.add(ref.name)
 
-            def give_up(tx: Tx) -> None:
+            def abandon(tx: Tx) -> None:
                 node = resources.find(tx, ref)
                 if node is not None and node.status.phase in ("silent", "lost"):
                     annotations = {**node.annotations, LOST_ANNOTATION: rfc3339(tx.now)}
                     resources.replace(tx, node, annotations=annotations)
 
-            self.write(give_up)
+            self.write(abandon)
 
     def _patience(self) -> None:
         """Change the pool's silent and lost timeouts."""

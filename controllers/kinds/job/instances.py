@@ -154,7 +154,7 @@ def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None
     gone = node.terminating_since is not None and not node.connected
     if gone and spec.on_disconnect == "replace" and not spec.node_service:
         return True
-    return node.lost and (node.given_up or may_replace_lost_instance(spec.on_disconnect, start))
+    return node.lost and (node.abandoned or may_replace_lost_instance(spec.on_disconnect, start))
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:
@@ -182,7 +182,7 @@ def _report_due(start: EffectRecord) -> float:
 
 def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
     """Return True if an instance may still be alive on a node that is not reporting it."""
-    return not node.given_up and not (node.lost and fenced(start))
+    return not node.abandoned and not (node.lost and fenced(start))
 
 
 def unconfirmed_starts(view: JobView) -> list[EffectRecord]:

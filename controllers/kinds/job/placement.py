@@ -147,7 +147,7 @@ def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
     return (
         spec.on_disconnect == "replace"
         and spec.gang_size is None
-        and not node.given_up
+        and not node.abandoned
         and node.terminating_since is None
     )
 
@@ -369,7 +369,7 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
         message = f"its data was on {node}, which no longer exists; {remedy}"
         ready = condition("Ready", False, "DataLost", message)
         return _pending(builder).report(ready, stalled=("DataLost", message), next_reconcile=retry_at)
-    if spec.data_node is None or not builder.view.node(spec.data_node).given_up:
+    if spec.data_node is None or not builder.view.node(spec.data_node).abandoned:
         return None
     message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start without that data"
     return _pending(builder).report(condition("Ready", False, "DataLost", message), next_reconcile=retry_at)
@@ -378,7 +378,7 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
     """Unpin the job from the node that holds its volumes if an operator has abandoned that node."""
     node = builder.status.data_node
-    if node is None or not builder.view.node(node).given_up:
+    if node is None or not builder.view.node(node).abandoned:
         return builder
     event = Event("JobUpdated", starting_over(node), "Warning")
     return builder.with_status(data_node=None).adding(events=(event,))

@@ -46,7 +46,7 @@ def track_data(builder: DecisionBuilder) -> DecisionBuilder:
     if spec.data_node is not None and not spec.keeps_own_data and node != spec.data_node:
         return builder if node is None else builder.with_status(data_node=None)
     if node is not None:
-        is_gone = node == spec.data_node and builder.view.node(node).given_up
+        is_gone = node == spec.data_node and builder.view.node(node).abandoned
         return builder.with_status(data_node=None) if is_gone else builder
     used = next((claim.node for claim in builder.view.allocations if _has_stored_data(builder, claim)), None)
     return builder if used is None else builder.with_status(data_node=used)
@@ -54,7 +54,7 @@ def track_data(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _has_stored_data(builder: DecisionBuilder, claim: Allocation) -> bool:
     row = builder.view.instance(claim.instance)
-    if row is None or row.started_at is None or builder.view.node(claim.node).given_up:
+    if row is None or row.started_at is None or builder.view.node(claim.node).abandoned:
         return False
     if not builder.job.spec.keeps_data or (claim.instance == builder.wanted and not builder.outdated):
         return builder.job.spec.keeps_data

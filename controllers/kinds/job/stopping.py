@@ -101,7 +101,7 @@ def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
     if not stops:
         return []
     lost = {instance for instance, state in builder.states.items() if isinstance(state, NodeLost)}
-    lost |= {row.id for row in unwanted_instances(view) if _is_given_up(builder, row)}
+    lost |= {row.id for row in unwanted_instances(view) if _is_lost_with_node(builder, row)}
     return [r.key for r in stops if r.request["instance"] in lost and not (r.final or r.cancelled)]
 
 
@@ -151,7 +151,9 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     view = builder.view
     ended = tuple(c for c in view.allocations if isinstance(builder.states[c.instance], (*ENDED, NotStarted)))
     holders = live_claims(builder)
-    unallocated = [LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_given_up(builder, row)]
+    unallocated = [
+        LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_lost_with_node(builder, row)
+    ]
     live = holders + unallocated
     builder = changed(builder, ended_claims=ended).releasing_claims()
     if not live:
@@ -209,7 +211,7 @@ def _unfenced(builder: DecisionBuilder, instance: str) -> bool:
     return builder.job.spec.on_disconnect == "stop" and not fenced(start_of(builder.view, instance))
 
 
-def _is_given_up(builder: DecisionBuilder, row: Instance) -> bool:
+def _is_lost_with_node(builder: DecisionBuilder, row: Instance) -> bool:
     view = builder.view
     return is_lost_with_node(view.node(row.node), builder.job.spec, start_of(view, row.id))
 

@@ -59,7 +59,7 @@ class NodeState:
     name: str
     silent: bool = False
     lost: bool = False
-    given_up: bool = False
+    abandoned: bool = False
     """An operator has abandoned the node, or it is not registered."""
     connected: bool = True
     """The stream to its agent is open and carries heartbeats."""
@@ -168,7 +168,7 @@ class JobView:
     """
 
     def node(self, name: str) -> NodeState:
-        return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
+        return self.nodes.get(name) or NodeState(name, silent=True, lost=True, abandoned=True, connected=False)
 
     def image_of_new_instance(self, name: str, now: float) -> str:
         """Return the machine image of a recently launched cloud instance, or "" for any other node.
@@ -392,7 +392,7 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
         name=node.name,
         silent=silent,
         lost=status.phase == "lost" and not returned,
-        given_up=status.given_up,
+        abandoned=status.given_up,
         connected=connected and not silent,
         silent_since=since,
         address=status.address or "",

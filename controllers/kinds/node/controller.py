@@ -112,12 +112,12 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
     else:
         started = view.server_started_at
         liveness = phases.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
-        liveness = phases.give_up(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
+        liveness = phases.abandon(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
     builder = (
         changed(builder, liveness=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
     )
     return builder.with_status(
-        phase=liveness.phase, silent_since=liveness.silent_since, lost_at=liveness.lost_at, given_up=liveness.given_up
+        phase=liveness.phase, silent_since=liveness.silent_since, lost_at=liveness.lost_at, given_up=liveness.abandoned
     )
 
 

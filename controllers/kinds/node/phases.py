@@ -47,7 +47,7 @@ class Liveness:
     phase: NodePhase
     silent_since: float | None = None
     lost_at: float | None = None
-    given_up: bool = False
+    abandoned: bool = False
     braked: bool = False
     next_check: float | None = None
     lost_after: float = 0.0
@@ -80,17 +80,17 @@ def assess_liveness(
     began = last + silent_after if now <= last + silent_after + DETECTION_SLACK_SECONDS else now
     since = previous.silent_since if still_silent and previous.silent_since is not None else began
     if previous.phase == "lost" and still_silent:
-        return Liveness("lost", since, previous.lost_at, given_up=previous.given_up or _given_up(node, facts))
-    given_up = _given_up(node, facts)
+        return Liveness("lost", since, previous.lost_at, abandoned=previous.given_up or _is_abandoned(node, facts))
+    abandoned = _is_abandoned(node, facts)
     lost_after = max(timeouts.lost_seconds, facts.lost_seconds)
     due = max(last + lost_after, since + lost_after - silent_after)
-    if now < due and not given_up:
+    if now < due and not abandoned:
         return Liveness("silent", since, next_check=due, lost_after=lost_after)
     affected = Silence(silence.nodes, (*silence.names, node.name))
-    expected = given_up or is_machine_ending(node)
+    expected = abandoned or is_machine_ending(node)
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
         return Liveness("silent", since, braked=True, next_check=now + BRAKED_POLL_SECONDS)
-    return Liveness("lost", since, now, given_up=given_up)
+    return Liveness("lost", since, now, abandoned=abandoned)
 
 
 def _is_still_silent(node: Node, facts: NodeFacts) -> bool:
@@ -98,16 +98,16 @@ def _is_still_silent(node: Node, facts: NodeFacts) -> bool:
     return node.status.phase in ("silent", "lost") and not returned
 
 
-def give_up(node: Node, liveness: Liveness, now: float, *, terminated_at: float | None, occupied: bool) -> Liveness:
+def abandon(node: Node, liveness: Liveness, now: float, *, terminated_at: float | None, occupied: bool) -> Liveness:
     """Immediately release a terminated instance's jobs, and the node services of a deleted, silent node.
 
     An agent that sends heartbeats after termination is shutting down. Its jobs wait only while it stays connected.
     """
     if terminated_at is not None and (occupied or liveness.phase == "lost"):
         lost_at, silent_since = node.status.lost_at or now, liveness.silent_since or terminated_at
-        return Liveness("lost", silent_since, lost_at, given_up=True, next_check=liveness.next_check, terminated=True)
+        return Liveness("lost", silent_since, lost_at, abandoned=True, next_check=liveness.next_check, terminated=True)
     if node.deleting and node.spec.provider == "agent" and liveness.phase in ("silent", "lost"):
-        return changed(liveness, phase="lost", lost_at=liveness.lost_at or now, given_up=True)
+        return changed(liveness, phase="lost", lost_at=liveness.lost_at or now, abandoned=True)
     return liveness
 
 
@@ -118,7 +118,7 @@ def is_silent(facts: NodeFacts, pool: PoolSpec | None, reader: FleetReader) -> b
 
 
 def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: NodeFacts | None) -> Condition:
-    if facts is not None and facts.mismatch is not None and not liveness.given_up:
+    if facts is not None and facts.mismatch is not None and not liveness.abandoned:
         return condition("Ready", False, facts.mismatch, MISMATCHES[facts.mismatch].format(node=node.name))
     match liveness.phase:
         case "running" if facts is not None and facts.inventory.problem:
@@ -136,7 +136,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             return condition("Ready", None, "Silent", message)
         case "lost" if liveness.terminated:
             return condition("Ready", False, "Lost", "is lost: its instance has been terminated")
-        case "lost" if liveness.given_up:
+        case "lost" if liveness.abandoned:
             return condition("Ready", False, "Lost", "is lost and is not expected to return")
         case "lost":
             remedy = f"Restart the agent, or run {node_lost_command(node.name)} if the node will not return"
@@ -153,7 +153,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             return condition("Ready", False, "Booting", "is waiting for its instance")
 
 
-def _given_up(node: Node, facts: NodeFacts) -> bool:
+def _is_abandoned(node: Node, facts: NodeFacts) -> bool:
     """Return True if the node was declared lost by an operator, or found terminated, since its last heartbeat.
 
     Annotations that are not valid timestamps are ignored.

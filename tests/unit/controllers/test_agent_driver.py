@@ -79,7 +79,7 @@ class FakeReader:
     instance: Instance | None = None
     phase: str | None = "running"
     job: Job | None = None
-    given_up: bool = False
+    abandoned: bool = False
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> list[Instance]:
         return [self.instance] if self.instance is not None and self.instance.uid == uid else []
@@ -90,7 +90,7 @@ class FakeReader:
         if self.phase is None:
             return None
         return SimpleNamespace(
-            spec=SimpleNamespace(provider="agent"), status=SimpleNamespace(phase=self.phase, given_up=self.given_up)
+            spec=SimpleNamespace(provider="agent"), status=SimpleNamespace(phase=self.phase, given_up=self.abandoned)
         )
 
 
@@ -371,7 +371,7 @@ def test_a_start_on_a_lost_node_stays_unknown_if_the_job_must_not_run_twice(was:
     start = replace(START, request={**START.request, "spec": {"onDisconnect": was}})
     known = FakeReader(phase="lost", job=a_job(onDisconnect=rule))
     assert AgentDriver(Connections()).observe(start, known) == seen
-    assert AgentDriver(Connections()).observe(start, replace(known, given_up=True)) == Absent()
+    assert AgentDriver(Connections()).observe(start, replace(known, abandoned=True)) == Absent()
 
 
 def test_a_pull_is_retried_until_the_node_has_the_image():

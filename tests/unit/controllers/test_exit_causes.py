@@ -141,7 +141,7 @@ def test_only_replace_leaves_a_terminating_machine_as_soon_as_it_disconnects(rul
 
 
 def test_a_job_whose_machine_was_terminated_before_its_reconcile_was_evicted_not_lost() -> None:
-    harness = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True, lost=True, given_up=True)
+    harness = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True, lost=True, abandoned=True)
     harness.ending = {"node-a": harness.now}
     harness.run()
     assert outcome(harness) == ("starting", "evicted", 0, 0)

@@ -265,7 +265,7 @@ def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
 def test_job_starts_over_after_its_node_is_declared_lost() -> None:
     env = container_job(**DATA).up()
     home = env.job.status.node or ""
-    env.ended().state(home, silent=True, lost=True, given_up=True).after(5)
+    env.ended().state(home, silent=True, lost=True, abandoned=True).after(5)
     decision = env.run()
     assert env.job.status.node not in (home, None)
     assert (

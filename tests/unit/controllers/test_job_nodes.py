@@ -106,7 +106,7 @@ def test_on_disconnect_hold_waits_for_the_node_or_an_operator() -> None:
         "is running on node-a, which is lost; waiting for it to return, or for `rmctl node lost node-a`",
     )
     assert env.job.blocker_for("NodeSilent") == "is lost; waiting for it to return, or for `rmctl node lost node-a`"
-    env.state("node-a", given_up=True).run()
+    env.state("node-a", abandoned=True).run()
     assert (env.job.status.node, env.job.status.restarts.lost, env.job.status.blocker) == ("node-b", 1, None)
 
 
@@ -240,7 +240,7 @@ def test_unfenced_instance_is_not_replaced_after_switching_to_stop() -> None:
             "stop it; waiting for it to return, or for `rmctl node lost node-a`"
         ),
     )
-    env.state("node-a", given_up=True).run()
+    env.state("node-a", abandoned=True).run()
     assert (env.job.status.node, env.job.status.restarts.lost, env.job.status.blocker) == ("node-b", 1, None)
 
 
@@ -256,7 +256,7 @@ def test_new_run_waits_for_an_unfenced_old_instance() -> None:
             "not stop it; waiting for it to return, or for `rmctl node lost node-a`"
         ),
     )
-    env.state("node-a", given_up=True)
+    env.state("node-a", abandoned=True)
     assert [e.key for e in env.run().effects] == ["start/3/1"]
 
 

@@ -37,7 +37,7 @@ def test_node_recovers_on_a_heartbeat_not_on_an_open_stream(
 
 
 def test_unregistered_node_counts_as_permanently_lost() -> None:
-    assert JobView().node("n") == NodeState("n", silent=True, lost=True, given_up=True, connected=False)
+    assert JobView().node("n") == NodeState("n", silent=True, lost=True, abandoned=True, connected=False)
 
 
 @pytest.mark.parametrize(

@@ -239,8 +239,8 @@ def test_many_unhealthy_nodes_raise_an_alarm() -> None:
 
 def test_nodes_lost_long_ago_or_declared_lost_do_not_engage_the_brake() -> None:
     old = [a_node(name, phase="lost", lost_at=NOW - 601) for name in "ab"]
-    given_up = [a_node("c", phase="lost", lost_at=NOW, given_up=True)]
-    pool, _ = decide(nodes=[*old, *given_up, a_node("d", phase="silent")])
+    abandoned = [a_node("c", phase="lost", lost_at=NOW, given_up=True)]
+    pool, _ = decide(nodes=[*old, *abandoned, a_node("d", phase="silent")])
     assert condition_of(pool, "RemediationHeld") is None
     fresh = [a_node(name, phase="lost", lost_at=NOW - 10) for name in "ab"]
     pool, _ = decide(nodes=[*fresh, a_node("d", phase="silent")])

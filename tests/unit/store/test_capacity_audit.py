@@ -58,11 +58,11 @@ def test_a_disconnected_node_is_reported_unless_it_is_abandoned(full: Store) -> 
     full.write(lambda tx: nodes.set_connected(tx, "n", connected=False))
     assert findings(full) == [("unheard", "n", "not checked: its agent is not connected")]
 
-    def give_up(tx: Any) -> None:
+    def abandon(tx: Any) -> None:
         node = resources.get(tx, Ref("node", "n"))
         resources.replace_status(tx, node, node.status.model_copy(update={"given_up": True}))
 
-    full.write(give_up)
+    full.write(abandon)
     assert findings(full) == []
 
 
