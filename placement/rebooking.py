@@ -23,7 +23,7 @@ class CurrentPlacement(NamedTuple):
 
     node: str
     devices: tuple[str, ...] = ()
-    kept: int = 0
+    in_use: int = 0
     """How many entries at the start of `devices` are in use by jobs, and should therefore stay in the booking."""
 
 
@@ -69,7 +69,7 @@ def _views_with_devices(request: Request, node: NodeView, placement: CurrentPlac
     """
     if request.want is not None and node.board is not None and not request.lease:
         view = node.over(request)
-        for count in range(max(placement.kept, 1), len(placement.devices) + 1):
+        for count in range(max(placement.in_use, 1), len(placement.devices) + 1):
             allowed = frozenset(placement.devices[:count])
             ids = node.board.ids
             free = tuple(units if name in allowed else 0 for name, units in zip(ids, view.free_units, strict=True))

@@ -67,7 +67,7 @@ class TierOutcome(NamedTuple):
 
     tier: str
     nodes: int
-    kept: int
+    feasible: int
     no_machine: str
     looked_at: bool = True
 

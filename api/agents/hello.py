@@ -113,7 +113,7 @@ def accept_hello(
         _record_mismatch(tx, before, "StaleDatabase")
         return StaleDatabase(STALE_DATABASE.format(ours=epoch.number, theirs=hello.epoch.number, node=hello.node))
     rejoined = identity.joined and before is not None  # only this Hello can replace its address and capacity
-    if hello.epoch not in (None, epoch) and hello.kept and not rejoined:
+    if hello.epoch not in (None, epoch) and hello.directories and not rejoined:
         return _announce_restore(tx, hello)
     streams.take(tx, hello.node, hello.boot_id, hello.uptime)
     node: Resource[NodeSpec, NodeStatus] = resources.get(tx, Ref("node", hello.node))
@@ -132,7 +132,7 @@ def accept_hello(
     queue.enqueue(
         tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if unchanged and node.status.phase == "running" else 0.0)
     )
-    existing_jobs, stale_directories = _partition_directories(tx, hello.kept, claims)
+    existing_jobs, stale_directories = _partition_directories(tx, hello.directories, claims)
     held = pauses.find_hold(tx) is not None
     if epoch.number:
         restart_audit.record_leftovers(
@@ -164,7 +164,7 @@ def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch
 def _announce_restore(tx: Tx, hello: Hello) -> Restored:
     claims = ledger.list_job_allocations(tx, hello.node)
     running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
-    _, lost = _partition_directories(tx, hello.kept, claims)
+    _, lost = _partition_directories(tx, hello.directories, claims)
     return Restored(
         instances=tuple(sorted(running | {claim.instance for claim in claims if claim.instance})),
         lost_jobs=tuple(directory.uid for directory in lost if directory.uid),

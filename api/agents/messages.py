@@ -91,7 +91,7 @@ class Hello:
     join_token: str = field(default="", repr=False)
     pool: str = ""
     report_seq: int = 0
-    kept: tuple[JobDirectory, ...] = ()
+    directories: tuple[JobDirectory, ...] = ()
     orphans: frozenset[str] = frozenset()
     """IDs of instances running on the machine that this agent has no directory for. Some may belong to other nodes."""
     uptime: float = 0.0
@@ -142,7 +142,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             join_token=message.join_token,
             pool=message.pool,
             report_seq=message.report_seq,
-            kept=directories_from_wire(message.kept),
+            directories=directories_from_wire(message.kept),
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
             uptime=message.uptime_ms / 1000,
             epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,

@@ -149,8 +149,8 @@ def _without_nulls(node: Node, path: KeyPath) -> Node:
         return replace(node, items=tuple(_without_nulls(item, (*path, 0)) for item in node.items))
     if isinstance(node, Scalar):
         return node
-    kept = (entry for entry in node.entries.items() if path in MEANINGFUL_NULLS or not is_null(entry[1]))
-    return Mapping({key: _without_nulls(value, (*path, key)) for key, value in kept}, node.location)
+    entries = (entry for entry in node.entries.items() if path in MEANINGFUL_NULLS or not is_null(entry[1]))
+    return Mapping({key: _without_nulls(value, (*path, key)) for key, value in entries}, node.location)
 
 
 def _implied_dependencies(service: dict[str, Node]) -> Iterator[tuple[Scalar, bool]]:

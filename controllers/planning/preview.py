@@ -327,9 +327,9 @@ def _placed(
     turn = job_turn(reader, planned, pool, ref, desired.spec, job)
     with view.with_claims([] if turn is None or allocated else turn.held_claims()):
         _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
-    kept_running = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
+    running_warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
     if turn is not None and (waiting := check_job(reader, planned, turn, desired.spec, request, policy, placed)):
-        return Preview(name, None, None, waiting.reason, waiting.answer, tree=trace_text, warnings=kept_running)
+        return Preview(name, None, None, waiting.reason, waiting.answer, tree=trace_text, warnings=running_warnings)
     if placed is not None and machine is not None:
         placed = placed._replace(node=planned.add(pool, machine, reader).name)
     match placed:
@@ -367,7 +367,7 @@ def _placed(
                 would_fit=suggestions,
                 tree=trace_text,
                 missing=missing,
-                warnings=kept_running,
+                warnings=running_warnings,
             )
 
 

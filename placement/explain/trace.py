@@ -51,7 +51,7 @@ def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolic
         effective_request = request if first.filter == "excluded" else lenient
         all_rejections = list_rejections(effective_request, node, contexts.get(node.tier, unknown_tier_context))
         nodes.append(NodeTrace(node.name, node.tier, "refused", tuple(rejection.text for rejection in all_rejections)))
-    tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.kept, t.no_machine) for t in result.tiers)
+    tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.feasible, t.no_machine) for t in result.tiers)
     return Trace(outcome_of(result.answer), describe_plan(result), tuple(nodes), tuple(tiers))
 
 
@@ -87,7 +87,7 @@ class TierTrace:
     tier: str
     looked_at: bool
     nodes: int
-    kept: int
+    feasible: int
     no_machine: str
 
 

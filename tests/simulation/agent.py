@@ -212,7 +212,7 @@ class SimAgent:
             credential=self.credential,
             join_token=self.token,
             report_seq=self._last,
-            kept=self.machine.volumes.list_all(),
+            directories=self.machine.volumes.list_all(),
             uptime=1 + self.world.scheduler.monotonic,
             progress={facts.id: progress for facts in instances if (progress := self._progress_of(facts))},
         )

@@ -128,7 +128,7 @@ def current_placements(
         )
     size = 1 if resource.spec.gang is None else resource.spec.gang.size
     busy = {claim.node for claim in inside}
-    placements.sort(key=lambda placement: (-placement.kept, placement.node not in busy))
+    placements.sort(key=lambda placement: (-placement.in_use, placement.node not in busy))
     return tuple(placements[:size]) if size <= len(placements) else ()
 
 

@@ -467,7 +467,7 @@ def test_the_hello_response_lists_the_directories_of_deleted_jobs(store: Store, 
     uid = a_job(store)
     current, unknown = JobDirectory("default", JOB.name, uid), JobDirectory("default", JOB.name)
     deleted, older = JobDirectory("default", "b.primary.gone"), JobDirectory("default", JOB.name, "an-older-uid")
-    welcome = facts.hello(a_hello(kept=(current, unknown, deleted, older)))
+    welcome = facts.hello(a_hello(directories=(current, unknown, deleted, older)))
     assert isinstance(welcome, Welcomed)
     assert (welcome.stale_directories, welcome.existing_jobs) == ((deleted, older), (uid, uid))
 
@@ -503,7 +503,9 @@ def test_a_report_about_a_deleted_job_is_not_tracked(store: Store):
     facts = UnbatchedFacts(store)
     facts.hello(a_hello())
     facts.report("node-a", 1, an_instance("deleted", "exited"))
-    facts.hello(a_hello(instances=(an_instance("deleted"),), kept=(JobDirectory("default", JOB.name, "deleted"),)))
+    facts.hello(
+        a_hello(instances=(an_instance("deleted"),), directories=(JobDirectory("default", JOB.name, "deleted"),))
+    )
     assert facts._job_directories.remove("deleted") == frozenset()
 
 
@@ -533,7 +535,7 @@ def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
     directories = (JobDirectory("default", JOB.name, uid), JobDirectory("default", "b.primary.later", "later"))
-    response = facts.hello(a_hello(epoch=seen, kept=directories))
+    response = facts.hello(a_hello(epoch=seen, directories=directories))
     assert isinstance(response, result_type)
     assert [instance.state for instance in stored(store, uid)] == ["exited" if result_type is Welcomed else "running"]
     if result_type is Restored:

@@ -46,7 +46,7 @@ def test_the_first_tier_that_fits_wins_and_later_tiers_are_skipped():
     fleet = a_fleet(*in_tier("far", "a"), *in_tier("near", "b"))
     result = plan(a_request(), fleet, TWO_FIXED)
     assert result.answer == Placed("b", "near")
-    assert [(tier.tier, tier.looked_at, tier.nodes, tier.kept) for tier in result.tiers] == [
+    assert [(tier.tier, tier.looked_at, tier.nodes, tier.feasible) for tier in result.tiers] == [
         ("near", True, 1, 1),
         ("far", False, 1, 0),
     ]

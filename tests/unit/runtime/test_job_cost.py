@@ -144,7 +144,9 @@ def test_a_reconnecting_node_costs_no_per_job_statements(server: SingleThreadedS
     with server.store.read() as tx:
         inventory, instances = nodes.facts(tx, "node-0").inventory, nodes.list_instances(tx)
     retained = tuple(JobDirectory("default", instance.job, instance.uid) for instance in instances)
-    hello = Hello("node-0", "boot", inventory, instances=instances, kept=retained, credential=credential_of("node-0"))
+    hello = Hello(
+        "node-0", "boot", inventory, instances=instances, directories=retained, credential=credential_of("node-0")
+    )
     reconciles = server.passes.reconcile_count
     with recorded(server.store) as statements:
         welcome = server.facts.hello(hello)
