@@ -87,7 +87,7 @@ def a_request(number: int, count: int, selector: str, topology: str, **window: f
 def timed(request: Request, fleet: FleetView, planner: Callable[..., object]) -> tuple[float, object]:
     began = thread_time()
     placement = planner(request, fleet, POLICY)
-    return thread_time() - began, placement.answer  # type: ignore[attr-defined]
+    return thread_time() - began, placement.outcome  # type: ignore[attr-defined]
 
 
 def measure() -> list[Result]:
@@ -144,7 +144,7 @@ def time_unschedulable(fleet: FleetView) -> tuple[float, bool]:
         if claim is not None:
             fleet.drop_claim(claim.allocation)
             fleet.put_claim(claim)
-    return median(seconds), place(request, fleet, POLICY).answer == plan(request, fleet, POLICY).answer
+    return median(seconds), place(request, fleet, POLICY).outcome == plan(request, fleet, POLICY).outcome
 
 
 def time_windows(fleet: FleetView) -> tuple[float, float, float, bool]:
@@ -168,6 +168,7 @@ def time_windows(fleet: FleetView) -> tuple[float, float, float, bool]:
     unschedulable = [timed(windowed_request(number, 8, "gpuModel = L4"), fleet, place)[0] for number in range(60)][1:]
     fitting, impossible = windowed_request(0, 4, "gpuModel in (H100, A100)"), windowed_request(0, 8, "gpuModel = L4")
     same = [
-        place(request, fleet, POLICY).answer == plan(request, fleet, POLICY).answer for request in (fitting, impossible)
+        place(request, fleet, POLICY).outcome == plan(request, fleet, POLICY).outcome
+        for request in (fitting, impossible)
     ]
     return median(placed), percentile(placed, 0.9), median(unschedulable), all(same)

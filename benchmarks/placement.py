@@ -129,7 +129,7 @@ def run(nodes: int, placements: int, checks: int) -> Run:
     for number in range(placements):
         request = next(source)
         began = thread_time()
-        result = place(request, fleet, POLICY).answer
+        result = place(request, fleet, POLICY).outcome
         index_seconds.append(thread_time() - began)
         node = result.node if isinstance(result, Placed) else None
         if number % (placements // checks) == 0:
@@ -162,7 +162,7 @@ def time_unschedulable(nodes: int) -> tuple[float, bool]:
         began = thread_time()
         placement = place(request, fleet, POLICY)
         seconds.append(thread_time() - began)
-    return median(seconds), placement.answer == plan(request, fleet, POLICY).answer
+    return median(seconds), placement.outcome == plan(request, fleet, POLICY).outcome
 
 
 def measure() -> list[Result]:

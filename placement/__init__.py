@@ -22,7 +22,7 @@ from rmctl.placement.request import (
     permission_label,
     spoken,
 )
-from rmctl.placement.result import Answer, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
+from rmctl.placement.result import Outcome, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
 from rmctl.placement.search.search import place
 
 __all__ = [
@@ -35,7 +35,6 @@ __all__ = [
     "WEIGHTED",
     "WHOLE",
     "Amounts",
-    "Answer",
     "Ask",
     "Claim",
     "DeviceView",
@@ -45,6 +44,7 @@ __all__ = [
     "InvalidRequest",
     "NodeDevices",
     "NodeView",
+    "Outcome",
     "Placed",
     "PlacementError",
     "Plan",

@@ -77,12 +77,12 @@ def _place_in_domain(
     for number, request in enumerate(requests):
         member = replace(request, labels={**request.labels, domain: value})
         result = place(member, scratch, policy, seed=seed, first=policy.ranking.top_n)
-        if not isinstance(result.answer, Placed):
+        if not isinstance(result.outcome, Placed):
             return None
-        members.append(result.answer)
-        keys.append(next((entry.key for entry in result.ranked if entry.node == result.answer.node), ()))
+        members.append(result.outcome)
+        keys.append(next((entry.key for entry in result.ranked if entry.node == result.outcome.node), ()))
         plans.append(result)
-        book_member(scratch, member, result.answer, number)
+        book_member(scratch, member, result.outcome, number)
     return Gang(tuple(members), domain=value, plan=plans[0]), tuple(keys)
 
 
@@ -102,7 +102,7 @@ def _place_anywhere(
         )
         for attempt in attempts:
             plan = place(attempt, scratch, policy, seed=seed, first=0 if plans else policy.ranking.top_n)
-            result = plan.answer
+            result = plan.outcome
             if isinstance(result, Placed):
                 break
         if not isinstance(result, Placed):

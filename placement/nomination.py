@@ -18,11 +18,11 @@ from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request
-from rmctl.placement.result import Answer, Placed, Unschedulable
+from rmctl.placement.result import Outcome, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.usage import Demand, demand_of, demand_of_claim
 
-Finder = Callable[[Request, FleetView, PoolPolicy], Answer]
+Finder = Callable[[Request, FleetView, PoolPolicy], Outcome]
 NO_NODE = Unschedulable("no node would fit")
 
 
@@ -114,7 +114,7 @@ def _after_fewest_jobs(requests: Sequence[Request], fleet: FleetView, policy: Po
     return Forecast(None, claims) if claims else None
 
 
-def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPolicy) -> Answer:
+def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPolicy) -> Outcome:
     """Choose the node with the fewest jobs to wait for, and on it the devices that are free or become free first."""
     for node in _by_fewest_waits(request, _candidates(request, fleet)):
         jobs = [claim.allocation for claim in jobs_in_the_way(request, node)]
@@ -123,9 +123,9 @@ def _place_after_fewest_jobs(request: Request, fleet: FleetView, policy: PoolPol
         for count in range(len(jobs) + 1):
             if may_host_with_devices(request, _without(node, jobs[:count])):
                 with fleet.without(jobs[:count]):
-                    answer = _place_now(replace(request, pin=node.name), fleet, policy)
-                if isinstance(answer, Placed):
-                    return answer
+                    outcome = _place_now(replace(request, pin=node.name), fleet, policy)
+                if isinstance(outcome, Placed):
+                    return outcome
     return NO_NODE
 
 
@@ -172,8 +172,8 @@ def _candidates(request: Request, fleet: FleetView) -> Sequence[NodeView]:
     return () if node is None else (node,)
 
 
-def _place_now(request: Request, fleet: FleetView, policy: PoolPolicy) -> Answer:
-    return place(request, fleet, policy).answer
+def _place_now(request: Request, fleet: FleetView, policy: PoolPolicy) -> Outcome:
+    return place(request, fleet, policy).outcome
 
 
 def _claim_all(
@@ -183,11 +183,11 @@ def _claim_all(
     claims = []
     with ExitStack() as stack:
         for number, request in enumerate(requests):
-            answer = find(request, fleet, policy)
-            if isinstance(answer, Unschedulable):
+            outcome = find(request, fleet, policy)
+            if isinstance(outcome, Unschedulable):
                 return None
-            if isinstance(answer, Placed):
-                claim = claim_for(request, answer.node, f"forecast/{number}", answer.devices)
+            if isinstance(outcome, Placed):
+                claim = claim_for(request, outcome.node, f"forecast/{number}", outcome.devices)
                 claims.append(claim._replace(nominated=True))
                 if number + 1 < len(requests):
                     stack.enter_context(fleet.with_claims(claims[-1:]))

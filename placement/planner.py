@@ -47,7 +47,7 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
     if admission_error is not None:
         return Plan(Unschedulable(admission_error, NOT_ADMITTED), len(survey.pool))
     cascade = Cascade(request, fleet, policy, seed, survey)
-    answer = cascade.solve()
+    outcome = cascade.solve()
     searched = [survey.scans[tier.name] for tier in policy.tiers if tier.name in survey.scans]
     feasible = [entry for tier_scan in searched for entry in tier_scan.feasible]
     rejections = [rejection for tier_scan in searched for rejection in tier_scan.rejected]
@@ -55,12 +55,12 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
         feasible = [entry for entry in feasible if entry.node != cascade.special_choice.node]
         feasible.append(cascade.special_choice)
         rejections = [rejection for rejection in rejections if rejection.node != cascade.special_choice.node]
-    if answer is None:
+    if outcome is None:
         final = {rejection.node: rejection for rejection in rejections if rejection.node not in request.second_chance}
         rejections = [final.get(node.name) or final_rejection(node, cascade, survey.context) for node in survey.pool]
     reason_counts = count_reasons(rejections)
     return Plan(
-        answer or Unschedulable(no_node_fits(reason_counts, len(survey.pool)) if survey.pool else NO_NODES),
+        outcome or Unschedulable(no_node_fits(reason_counts, len(survey.pool)) if survey.pool else NO_NODES),
         len(survey.pool),
         tuple(feasible),
         tuple(sorted(rejections)),

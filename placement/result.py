@@ -50,7 +50,7 @@ class Unschedulable(NamedTuple):
     code: str = NO_CAPACITY
 
 
-Answer = Placed | Provision | Unschedulable
+Outcome = Placed | Provision | Unschedulable
 
 
 class Ranked(NamedTuple):
@@ -76,7 +76,7 @@ class TierOutcome(NamedTuple):
 class Plan:
     """The result of planning one request. Deterministic for the same inputs and seed."""
 
-    answer: Answer
+    outcome: Outcome
     nodes: int
     """The number of nodes in the pool."""
     ranked: tuple[Ranked, ...] = ()
@@ -90,7 +90,7 @@ class Plan:
 
     @property
     def placed(self) -> bool:
-        return isinstance(self.answer, Placed)
+        return isinstance(self.outcome, Placed)
 
 
 def count_reasons(rejections: Iterable[Rejection]) -> dict[str, int]:

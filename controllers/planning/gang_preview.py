@@ -21,14 +21,14 @@ def book_other_members(
         if member.spec.entry == job.spec.entry and not view.nodes_of(member.owner):
             others = [other for other in (job, *siblings) if other is not member]
             request = request_for(member.ref, member.spec, others, view, now=now)
-            if isinstance(placed := place(request, view, policy).answer, Placed):
+            if isinstance(placed := place(request, view, policy).outcome, Placed):
                 book_member(view, request, placed, member.spec.rank)
 
 
-def partial_gangs(jobs: Iterable[ExpectedJob], answer: Callable[[ExpectedJob], str]) -> Iterator[list[ExpectedJob]]:
+def partial_gangs(jobs: Iterable[ExpectedJob], outcome: Callable[[ExpectedJob], str]) -> Iterator[list[ExpectedJob]]:
     """Yield the members of each gang in which at least one member would have to wait."""
     gangs: dict[str, list[ExpectedJob]] = {}
     for job in jobs:
         if job.spec.gang_size is not None:
             gangs.setdefault(job.spec.entry, []).append(job)
-    return (members for members in gangs.values() if not NOT_PLACED.isdisjoint(map(answer, members)))
+    return (members for members in gangs.values() if not NOT_PLACED.isdisjoint(map(outcome, members)))

@@ -86,7 +86,7 @@ class Preview:
     node: str | None
     tier: str | None
     sentence: str
-    answer: str = "unschedulable"
+    outcome: str = "unschedulable"
     """One of runs, completed, dropped, restarts, placed, provision, scheduled, queued or unschedulable."""
     would_fit: tuple[str, ...] = ()
     tree: str = ""
@@ -187,19 +187,19 @@ def preview(
     for desired in last:
         release(reader, change.jobs[desired.key.wire], planned.view)
     placed |= {desired.key: place(desired) for desired in last}
-    for members in partial_gangs(active, lambda desired: placed[desired.key].answer):
-        misfit = next(placed[member.key] for member in members if placed[member.key].answer in NOT_PLACED)
+    for members in partial_gangs(active, lambda desired: placed[desired.key].outcome):
+        misfit = next(placed[member.key] for member in members if placed[member.key].outcome in NOT_PLACED)
         for member in members:
             planned.withdraw(f"preview/{member.key.wire}", member.key.display_name)
-            if placed[member.key].answer in NOT_PLACED:
+            if placed[member.key].outcome in NOT_PLACED:
                 placed[member.key] = replace(placed[member.key], would_fit=())  # these consider one member only
             else:
                 sentence = f"its gang is placed as a whole, and {misfit.job} does not fit"
-                placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.answer)
+                placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.outcome)
         specs = [SiblingSpec(Ref("job", member.key.wire, bundle.project), member.spec) for member in members]
         if waiting := check_gang(reader, planned, specs, change.jobs.get(members[0].key.wire)):
             for member in members:
-                placed[member.key] = replace(placed[member.key], sentence=waiting.reason, answer=waiting.answer)
+                placed[member.key] = replace(placed[member.key], sentence=waiting.reason, outcome=waiting.outcome)
     return tuple(
         replace(
             placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))
@@ -234,8 +234,8 @@ def _preview_job(
     warnings = tuple(array_preview.spec_warnings(reader, job, spec))
     if not remaining:
         retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
-        sentence, answer = (retry, "dropped") if failed else ("has completed", "completed")
-        return Preview(name, None, None, sentence, answer, warnings=warnings)
+        sentence, outcome = (retry, "dropped") if failed else ("has completed", "completed")
+        return Preview(name, None, None, sentence, outcome, warnings=warnings)
     if nodes := [claim.node for claim in reader.allocations(uid=job.uid)] if job is not None else []:
         first = Preview(name, min(nodes), None, "is running its tasks", "runs")
     else:
@@ -329,7 +329,7 @@ def _placed(
         _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
     running_warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
     if turn is not None and (waiting := check_job(reader, planned, turn, desired.spec, request, policy, placed)):
-        return Preview(name, None, None, waiting.reason, waiting.answer, tree=trace_text, warnings=running_warnings)
+        return Preview(name, None, None, waiting.reason, waiting.outcome, tree=trace_text, warnings=running_warnings)
     if placed is not None and machine is not None:
         placed = placed._replace(node=planned.add(pool, machine, reader).name)
     match placed:
@@ -457,13 +457,13 @@ def _scheduled(
     base = Preview(
         name, None, None, f"{when}; would not fit now: {describe_plan(result)}", tree=tree, times=tuple(times)
     )
-    match result.answer:
+    match result.outcome:
         case Placed(node=node, tier=tier):
             message = f"{when}; would fit on {node} now"
-            return replace(base, node=node, tier=tier, sentence=message, answer="scheduled")
+            return replace(base, node=node, tier=tier, sentence=message, outcome="scheduled")
         case Provision(tier=tier):
             message = f"{when}; would need a new instance now{_too_late(schedule, pool, tier)}"
-            return replace(base, tier=tier, sentence=message, answer="scheduled")
+            return replace(base, tier=tier, sentence=message, outcome="scheduled")
         case _:
             return base
 

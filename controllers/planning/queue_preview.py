@@ -22,9 +22,9 @@ from rmctl.resources.names import Ref
 
 
 class Waiting(NamedTuple):
-    """`answer` is queued or unschedulable, as in `Preview`."""
+    """`outcome` is queued or unschedulable, as in `Preview`."""
 
-    answer: str
+    outcome: str
     reason: str
 
 

@@ -98,11 +98,11 @@ def _evaluate(
             ), ()
         return {"fits": True, "candidates": _members(gang_result.members)}, gang_result.members
     result = place(request, view, policy, first=MAX_CANDIDATES)
-    if isinstance(result.answer, Placed):
+    if isinstance(result.outcome, Placed):
         candidates = [_candidate(ranked, request, view, policy) for ranked in result.ranked]
-        return {"fits": True, "candidates": candidates}, (result.answer,)
-    assert isinstance(result.answer, Unschedulable)
-    failure = _does_not_fit(unschedulable_message(result.answer.reason, policy))
+        return {"fits": True, "candidates": candidates}, (result.outcome,)
+    assert isinstance(result.outcome, Unschedulable)
+    failure = _does_not_fit(unschedulable_message(result.outcome.reason, policy))
     return failure | _preempting(reader, resource, request, view, policy), ()
 
 

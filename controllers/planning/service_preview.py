@@ -47,8 +47,8 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
         if pool is None:
             continue
         result = plan(request, planned.view, policy_of(pool.spec, reader.scheduling(), archived=pool.deleting))
-        if isinstance(result.answer, Placed):
-            placed = result.answer
+        if isinstance(result.outcome, Placed):
+            placed = result.outcome
             planned.view.put_claim(
                 claim_for(request, placed.node, f"preview/{name}", placed.devices)._replace(service=True)
             )

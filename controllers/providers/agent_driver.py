@@ -105,7 +105,7 @@ class Connections:
         self._lock = threading.Lock()
         self._streams: dict[str, Stream] = {}
         self._callbacks: dict[tuple[str, str], ResponseCallback] = {}
-        self._unanswered: dict[str, set[str]] = {}
+        self._awaiting_result: dict[str, set[str]] = {}
         self._reconnecting: set[str] = set()
 
     def register(self, node: str, stream: Stream) -> None:
@@ -136,7 +136,7 @@ class Connections:
     def is_in_flight(self, node: str, effect: str) -> bool:
         """Return True if the command was sent on the current stream and is still awaiting a response."""
         with self._lock:
-            return effect in self._unanswered.get(node, ())
+            return effect in self._awaiting_result.get(node, ())
 
     def send(self, node: str, command: Command, *, seconds: float = RESPONSE_TIMEOUT_SECONDS) -> ApplyResult:
         """Send a command and wait until the node responds, the stream closes, or the timeout expires."""
@@ -164,7 +164,7 @@ class Connections:
             if key in self._callbacks:
                 return Unknown("a command for this effect is already in flight")
             self._callbacks[key] = on_response
-            self._unanswered.setdefault(node, set()).add(command.effect)
+            self._awaiting_result.setdefault(node, set()).add(command.effect)
             stream.deliver(command)
         return None
 
@@ -187,7 +187,7 @@ class Connections:
     def resolve(self, node: str, effect: str, response: ApplyResult) -> bool:
         """Deliver a node's response. Returns False if the command is no longer waiting for one."""
         with self._lock:
-            self._unanswered.get(node, set()).discard(effect)
+            self._awaiting_result.get(node, set()).discard(effect)
             callback = self._callbacks.pop((node, effect), None)
         if callback is None:
             return False
@@ -212,7 +212,7 @@ class Connections:
             stream.close(reason)
 
     def _pop_callbacks(self, node: str) -> list[ResponseCallback]:
-        self._unanswered.pop(node, None)
+        self._awaiting_result.pop(node, None)
         return [self._callbacks.pop(key) for key in list(self._callbacks) if key[0] == node]
 
 

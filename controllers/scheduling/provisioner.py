@@ -90,7 +90,7 @@ class Provisioner:
         """
         search = partial(plan, seed=seed) if full else partial(place, seed=seed, first=first)
         result = search(request, fleet, self.policy)
-        match outcome := result.answer:
+        match outcome := result.outcome:
             case Provision():
                 machine = self.launch(outcome, identity)
                 devices = granted_devices(request, node_of(machine), binpack=True)
@@ -101,8 +101,8 @@ class Provisioner:
                 for name in self._used_spares(request, outcome, fleet):
                     pinned = replace(request, pin=name)
                     reuse = search(pinned, fleet, self.policy)
-                    if isinstance(reuse.answer, Placed) and len(reuse.answer.violated) <= len(outcome.violated):
-                        return Assignment(pinned, reuse, reuse.answer)
+                    if isinstance(reuse.outcome, Placed) and len(reuse.outcome.violated) <= len(outcome.violated):
+                        return Assignment(pinned, reuse, reuse.outcome)
                 return Assignment(request, result, outcome)
             case _:
                 return Assignment(request, result)

@@ -33,7 +33,7 @@ from rmctl.placement.request import (
     spoken,
     visible_owner_name,
 )
-from rmctl.placement.result import Answer, Placed, Unschedulable
+from rmctl.placement.result import Outcome, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.wording import amount
 from rmctl.resources.instants import rfc3339
@@ -62,7 +62,7 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[S
     The result is empty if the job already fits, or if no small change would help.
     """
     fleet = fleet.copy()  # trials modify this copy temporarily, so they all share one index
-    if policy.archived or not isinstance(place(request, fleet, policy).answer, Unschedulable):
+    if policy.archived or not isinstance(place(request, fleet, policy).outcome, Unschedulable):
         return ()
     study = diagnose_request(request, fleet, policy)
     suggestions: list[Suggestion] = []
@@ -87,7 +87,7 @@ def diagnose_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> 
 def confirm_trial(trial: SuggestionTrial) -> Suggestion | None:
     """Return the trial's suggestion if the change makes the job schedulable."""
     with trial.fleet as fleet:
-        result = place(trial.request, fleet, trial.policy).answer
+        result = place(trial.request, fleet, trial.policy).outcome
     if isinstance(result, Unschedulable):
         return None
     text, command = trial.suggestion
@@ -96,7 +96,7 @@ def confirm_trial(trial: SuggestionTrial) -> Suggestion | None:
     )
 
 
-def describe_placement(result: Answer) -> str:
+def describe_placement(result: Outcome) -> str:
     match result:
         case Placed(node=node):
             return node

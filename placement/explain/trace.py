@@ -15,11 +15,11 @@ from rmctl.placement.fleet import FleetView
 from rmctl.placement.planner import UNKNOWN_TIER, Seed, equal_to_best, plan, with_second_chances
 from rmctl.placement.policy import PoolPolicy, Ranking
 from rmctl.placement.request import Request
-from rmctl.placement.result import MAX_REASONS, Answer, Placed, Plan, Provision, Unschedulable
+from rmctl.placement.result import MAX_REASONS, Outcome, Placed, Plan, Provision, Unschedulable
 from rmctl.resources.instants import rfc3339
 
 MAX_RANKED_IN_SUMMARY = 10
-Outcome = Literal["placed", "provision", "unschedulable"]
+OutcomeName = Literal["placed", "provision", "unschedulable"]
 NodeVerdict = Literal["chosen", "drawn", "kept", "refused", "not looked at"]
 
 
@@ -37,7 +37,7 @@ def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolic
     nodes = []
     drawn_nodes = random_candidates(result, policy.ranking)
     for entry in result.ranked:
-        chosen = isinstance(result.answer, Placed) and result.answer.node == entry.node
+        chosen = isinstance(result.outcome, Placed) and result.outcome.node == entry.node
         verdict: NodeVerdict = "drawn" if entry.node in drawn_nodes else "chosen" if chosen else "kept"
         nodes.append(NodeTrace(entry.node, entry.tier, verdict, (), level_scores(policy.ranking, entry.key)))
     lenient = with_second_chances(request)
@@ -52,14 +52,14 @@ def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolic
         all_rejections = list_rejections(effective_request, node, contexts.get(node.tier, unknown_tier_context))
         nodes.append(NodeTrace(node.name, node.tier, "refused", tuple(rejection.text for rejection in all_rejections)))
     tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.feasible, t.no_machine) for t in result.tiers)
-    return Trace(outcome_of(result.answer), describe_plan(result), tuple(nodes), tuple(tiers))
+    return Trace(outcome_name(result.outcome), describe_plan(result), tuple(nodes), tuple(tiers))
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
     """The full trace of a plan."""
 
-    outcome: Outcome
+    outcome: OutcomeName
     sentence: str
     nodes: tuple[NodeTrace, ...]
     tiers: tuple[TierTrace, ...]
@@ -132,14 +132,14 @@ def _columns(rows: Sequence[tuple[str, ...]]) -> list[str]:
 
 def summary(result: Plan, ranking: Ranking) -> Summary:
     """Summarize a plan. `ranking` must be the ranking that produced it."""
-    answer = result.answer
+    outcome = result.outcome
     return Summary(
-        outcome_of(answer),
+        outcome_name(outcome),
         describe_plan(result),
         result.nodes,
-        answer.node if isinstance(answer, Placed) else None,
-        None if isinstance(answer, Unschedulable) else answer.tier,
-        () if isinstance(answer, Unschedulable) else answer.violated,
+        outcome.node if isinstance(outcome, Placed) else None,
+        None if isinstance(outcome, Unschedulable) else outcome.tier,
+        () if isinstance(outcome, Unschedulable) else outcome.violated,
         dict(islice(result.refused.items(), MAX_REASONS)),
         tuple((entry.node, level_scores(ranking, entry.key)) for entry in result.ranked[:MAX_RANKED_IN_SUMMARY]),
     )
@@ -149,7 +149,7 @@ def summary(result: Plan, ranking: Ranking) -> Summary:
 class Summary:
     """A plan summary for an event: the outcome, the most common rejection reasons, and the ten best nodes."""
 
-    outcome: Outcome
+    outcome: OutcomeName
     sentence: str
     nodes: int
     node: str | None = None
@@ -179,7 +179,7 @@ class Summary:
         return cls(**{**known, "violated": tuple(data["violated"]), "ranked": ranked})
 
 
-def outcome_of(result: Answer) -> Outcome:
+def outcome_name(result: Outcome) -> OutcomeName:
     match result:
         case Placed():
             return "placed"
@@ -191,7 +191,7 @@ def outcome_of(result: Answer) -> Outcome:
 
 def describe_plan(result: Plan) -> str:
     """Describe the plan in one self-contained sentence."""
-    match result.answer:
+    match result.outcome:
         case Placed(node=node, tier=tier, inside=inside):
             return f"{node} of {result.nodes} nodes, tier {tier}{_reservation_text(inside)}"
         case Provision(tier=tier, shape=shape):
@@ -209,11 +209,11 @@ def _reservation_text(inside: ReservationShare | None) -> str:
 
 def random_candidates(result: Plan, ranking: Ranking) -> tuple[str, ...]:
     """Return the nodes from which the winner was picked at random, best first. Empty if the choice was not random."""
-    answer = result.answer
-    if not isinstance(answer, Placed) or answer.inside is not None or ranking.top_n == 1:
+    outcome = result.outcome
+    if not isinstance(outcome, Placed) or outcome.inside is not None or ranking.top_n == 1:
         return ()
     feasible = [
-        entry for entry in result.ranked if entry.tier == answer.tier and (answer.violated or not entry.violated)
+        entry for entry in result.ranked if entry.tier == outcome.tier and (outcome.violated or not entry.violated)
     ]
     ties = tuple(entry.node for entry in equal_to_best(feasible, ranking)) if feasible else ()
-    return ties if len(ties) > 1 and answer.node in ties else ()
+    return ties if len(ties) > 1 and outcome.node in ties else ()

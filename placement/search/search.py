@@ -49,20 +49,20 @@ def _needs_full_plan(request: Request, policy: PoolPolicy) -> bool:
 
 
 def _plan_from(cascade: Cascade, search: TierSearch, first: int) -> Plan:
-    answer, policy = cascade.solve(), cascade.policy
+    outcome, policy = cascade.solve(), cascade.policy
     nodes, levels = len(search.index.members), policy.ranking.names
-    if answer is None:
+    if outcome is None:
         reason_counts = RejectionCounter(search, cascade).count(final=True)
         reason = no_node_fits(reason_counts, nodes) if nodes else NO_NODES
         return Plan(Unschedulable(reason), nodes, refused=reason_counts, levels=levels)
     if not first:
-        return Plan(answer, nodes, levels=levels)
+        return Plan(outcome, nodes, levels=levels)
     ranked = search.ranked(first)
     if cascade.special_choice is not None:
         ranked = [entry for entry in ranked if entry.node != cascade.special_choice.node]
         ranked.append(cascade.special_choice)
     reason_counts = RejectionCounter(search, cascade).count(final=False)
-    return Plan(answer, nodes, tuple(ranked[:first]), refused=reason_counts, levels=levels)
+    return Plan(outcome, nodes, tuple(ranked[:first]), refused=reason_counts, levels=levels)
 
 
 class RejectionCounter:

@@ -37,8 +37,8 @@ def test_the_plan_matches_the_reference_implementation(source):
     """The explicit example fits on a cordoned node, inside a reservation that leases the node."""
     world, request_ = source.world(), source.request()
     result = plan(request_, world.fleet(), world.policy)
-    refused = result.refused if isinstance(result.answer, Unschedulable) else {}
-    assert (plain(result.answer), refused) == reference_place(world, request_)
+    refused = result.refused if isinstance(result.outcome, Unschedulable) else {}
+    assert (plain(result.outcome), refused) == reference_place(world, request_)
 
 
 @pytest.mark.req("P19")
@@ -52,12 +52,12 @@ def test_planning_is_pure_and_deterministic(source):
     assert plan(request_, fleet, world.policy, seed=7) == first
 
 
-def seen_by(request_, fleet, answer):
+def seen_by(request_, fleet, outcome):
     """Return the chosen node's state during the request's window, or the reservation's share of that node."""
-    if answer.inside is None:
-        return fleet.node(answer.node).over(request_)
+    if outcome.inside is None:
+        return fleet.node(outcome.node).over(request_)
     return next(
-        p.node for p in reserved_shares(request_, fleet) if p.inside == answer.inside and p.node.name == answer.node
+        p.node for p in reserved_shares(request_, fleet) if p.inside == outcome.inside and p.node.name == outcome.node
     )
 
 
@@ -66,12 +66,12 @@ def seen_by(request_, fleet, answer):
 def test_the_chosen_node_passes_every_filter(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
-    answer = plan(request_, fleet, world.policy).answer
-    if isinstance(answer, Placed):
-        tier = next(tier for tier in world.policy.tiers if tier.name == answer.tier)
-        node, context = seen_by(request_, fleet, answer), context_of(request_, fleet, tier)
+    outcome = plan(request_, fleet, world.policy).outcome
+    if isinstance(outcome, Placed):
+        tier = next(tier for tier in world.policy.tiers if tier.name == outcome.tier)
+        node, context = seen_by(request_, fleet, outcome), context_of(request_, fleet, tier)
         broken = [name for name, rule in FILTERS if rule(request_, node, context) is not None]
-        assert broken in ([], ["excluded"] if answer.node in request_.second_chance else [])
+        assert broken in ([], ["excluded"] if outcome.node in request_.second_chance else [])
 
 
 @pytest.mark.req("P10")
@@ -94,8 +94,8 @@ def test_adding_a_node_never_makes_a_request_unschedulable(source):
     peers = request_.peers | request_.together
     known = fleet.node(extra.name) is not None or any(c.node == extra.name and c.owner in peers for c in world.claims)
     fleet.put_node(extra)
-    if not (known or (capped and isinstance(before.answer, Provision)) or isinstance(before.answer, Unschedulable)):
-        assert not isinstance(plan(request_, fleet, world.policy).answer, Unschedulable)
+    if not (known or (capped and isinstance(before.outcome, Provision)) or isinstance(before.outcome, Unschedulable)):
+        assert not isinstance(plan(request_, fleet, world.policy).outcome, Unschedulable)
 
 
 @pytest.mark.req("P23")
@@ -104,7 +104,7 @@ def test_an_unschedulable_plan_has_one_rejection_per_node(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
     result = plan(request_, fleet, world.policy)
-    if isinstance(result.answer, Unschedulable) and not world.policy.archived:
+    if isinstance(result.outcome, Unschedulable) and not world.policy.archived:
         assert [rejection.node for rejection in result.rejections] == [node.name for node in fleet.pool("main")]
 
 
@@ -137,7 +137,7 @@ def test_a_summary_round_trips_through_a_dict(source):
 def test_would_fit_suggests_at_most_five_changes_and_none_if_the_request_fits(source):
     world, request_ = source.world(), source.request()
     suggestions = would_fit(request_, world.fleet(), world.policy)
-    refused = isinstance(plan(request_, world.fleet(), world.policy).answer, Unschedulable)
+    refused = isinstance(plan(request_, world.fleet(), world.policy).outcome, Unschedulable)
     assert len(suggestions) <= (5 if refused else 0)
 
 

@@ -17,15 +17,15 @@ from tests.support.sampling import share
 
 def check_index_against_plan(request, fleet, world):
     indexed, full = place(request, fleet, world.policy, first=10), plan(request, fleet, world.policy)
-    assert (indexed.answer, indexed.nodes) == (full.answer, full.nodes)
+    assert (indexed.outcome, indexed.nodes) == (full.outcome, full.nodes)
     assert list(indexed.refused.items())[:MAX_REASONS] == list(full.refused.items())[:MAX_REASONS]
     assert summary(indexed, world.policy.ranking) == summary(full, world.policy.ranking)
     return full
 
 
 def check_against_reference(request, full, world):
-    refused = full.refused if isinstance(full.answer, Unschedulable) else {}
-    assert (plain(full.answer), refused) == reference_place(world, request)
+    refused = full.refused if isinstance(full.outcome, Unschedulable) else {}
+    assert (plain(full.outcome), refused) == reference_place(world, request)
 
 
 @pytest.mark.req("F152", "P51", "P65", "P111", "P131")

@@ -16,13 +16,13 @@ from tests.support.sampling import share
 
 
 def first_ten(result):
-    return result.ranked[:10] if not isinstance(result.answer, Unschedulable) else ()
+    return result.ranked[:10] if not isinstance(result.outcome, Unschedulable) else ()
 
 
 def answers(result):
     """Return the result, the node count, and the leading rejection reasons in display order."""
-    counted = list(result.refused.items())[:MAX_REASONS] if isinstance(result.answer, Unschedulable) else []
-    return result.answer, result.nodes, counted
+    counted = list(result.refused.items())[:MAX_REASONS] if isinstance(result.outcome, Unschedulable) else []
+    return result.outcome, result.nodes, counted
 
 
 @pytest.mark.req("F152", "P51", "P111")
@@ -67,7 +67,7 @@ def test_a_seeded_random_choice_picks_the_same_node(source):
     policy = type(policy)(tiers=policy.tiers, ranking=WEIGHTED._replace(top_n=3), provisioning=policy.provisioning)
     fleet, request_ = world.fleet(), source.request()
     for seed in range(5):
-        assert place(request_, fleet, policy, seed=seed).answer == plan(request_, fleet, policy, seed=seed).answer
+        assert place(request_, fleet, policy, seed=seed).outcome == plan(request_, fleet, policy, seed=seed).outcome
 
 
 @settings(max_examples=200, deadline=None)

@@ -83,7 +83,7 @@ def preview_admission(
                 unplaceable += [
                     _unplaceable_document(owner.ref, preview)
                     for preview in previews
-                    if preview.answer == "unschedulable"
+                    if preview.outcome == "unschedulable"
                 ]
             case Reservation() as reservation:
                 item["preview"] = reservation_preview = services.preview_reservation(tx, reservation, scratch)
@@ -124,7 +124,7 @@ def _unplaceable_document(owner: Ref, preview: Preview) -> Document:
 def _warnings(preview: Preview) -> Iterator[str]:
     """Yield the reasons a job would wait or be disrupted. These are only warnings: the bundle can still be applied."""
     name = preview.job if preview.job.startswith("job/") else display_ref("job", preview.job)
-    if preview.answer == "unschedulable":
+    if preview.outcome == "unschedulable":
         yield f"{name} would be unschedulable: {preview.sentence}"
     for warning in preview.warnings:
         yield f"{name} {warning}"
@@ -135,7 +135,7 @@ def _warnings(preview: Preview) -> Iterator[str]:
 def _preview_document(preview: Preview) -> Document:
     document: Document = {
         "job": preview.job,
-        "answer": preview.answer,
+        "answer": preview.outcome,
         "node": preview.node,
         "tier": preview.tier,
         "sentence": preview.sentence,

@@ -267,7 +267,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
         if held:
             payload["replay"]["ahead"] = [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held]
-        if not isinstance(result := assignment.plan.answer, Unschedulable):
+        if not isinstance(result := assignment.plan.outcome, Unschedulable):
             failure = None
         elif _is_over_limit(builder, request, fleet, unlimited.policy):
             failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
@@ -353,7 +353,7 @@ def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView,
     pool = builder.view.pool
     if pool is None or not hourly_limit(builder.job, builder.status, pool, builder.now):
         return False
-    return isinstance(place(request, fleet, unlimited).answer, Provision)
+    return isinstance(place(request, fleet, unlimited).outcome, Provision)
 
 
 def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -426,7 +426,7 @@ def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) ->
     """Return True if the pool's spending limit is the only thing that prevents a launch."""
     budgets = policy.budgets if policy.provisioning else ()
     return bool(budgets) and not isinstance(
-        place(request, fleet, policy.with_budget(budgets[-1])).answer, Unschedulable
+        place(request, fleet, policy.with_budget(budgets[-1])).outcome, Unschedulable
     )
 
 
@@ -437,7 +437,7 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
         return False
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
     result = plan(changed(request, excluded=excluded), fleet, policy)
-    fits = not isinstance(result.answer, Unschedulable)
+    fits = not isinstance(result.outcome, Unschedulable)
     return fits and not any(rejection.filter in TRANSIENT_FILTERS for rejection in result.rejections)
 
 

@@ -208,13 +208,13 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
         result = place(pinned, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
-        launches = launch_blocked_clause(request, fleet, policy) if isinstance(result.answer, Unschedulable) else ""
-        placed = result.answer if isinstance(result.answer, Placed) else None
+        launches = launch_blocked_clause(request, fleet, policy) if isinstance(result.outcome, Unschedulable) else ""
+        placed = result.outcome if isinstance(result.outcome, Placed) else None
         if over_limit := queueing.limit_problem(builder, request, fleet, placed):
             return None, over_limit
-    if isinstance(result.answer, Placed):
-        return result.answer.node, ""
-    if isinstance(result.answer, Provision) and not refusals:  # a new instance could not pull the image either
+    if isinstance(result.outcome, Placed):
+        return result.outcome.node, ""
+    if isinstance(result.outcome, Provision) and not refusals:  # a new instance could not pull the image either
         return None, ""
     return None, str(summary(result, policy.ranking).to_dict()["sentence"]) + launches
 

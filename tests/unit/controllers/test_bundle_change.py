@@ -131,6 +131,6 @@ def test_a_job_keeps_running_if_its_spec_is_reverted_before_the_restart(store: S
 
     def outcomes(tx: Tx) -> list[str]:
         bundle = resources.get(tx, Ref("bundle", "ch", "default"))
-        return [placement.answer for placement in preview(tx, bundle, fleet, fleet_after(tx, [bundle], fleet))]
+        return [placement.outcome for placement in preview(tx, bundle, fleet, fleet_after(tx, [bundle], fleet))]
 
     assert store.write(outcomes) == ["runs"]

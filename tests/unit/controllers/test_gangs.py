@@ -292,7 +292,7 @@ def test_a_plan_shows_no_member_as_placed_unless_all_fit(fleet: ElasticFleet) ->
     bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
     with fleet.store.read() as tx:
         previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
-    assert [member.answer for member in previews] == ["unschedulable"] * 4
+    assert [member.outcome for member in previews] == ["unschedulable"] * 4
 
 
 @pytest.mark.parametrize(("max_nodes", "launched"), [(1, 0), (2, 2)])

@@ -63,7 +63,7 @@ def launched(tier: Tier, *launch_backoffs: LaunchBackoff, budget: float | None =
     policy = policy_of(pool, Scheduling(clouds=frozenset({"aws"})), supply=Supply({"cloud": CATALOG}, launch_backoffs))
     fleet, spec = FleetView(), JobSpec.model_validate(a_job_spec(requirements=requirements))
     request = request_for(Ref("job", "b.primary.web", "default"), spec, (), fleet)
-    result = place(request, fleet, policy).answer
+    result = place(request, fleet, policy).outcome
     if isinstance(result, Provision):
         return result.shape.instance_type
     return launch_blocked_clause(request, fleet, policy).partition(": ")[2]

@@ -121,7 +121,7 @@ p = Plugin(
     )
     for request in (a_request(devices=(gpus(2),)), a_request(), a_request(bundle="night")):
         assert plan(request, fleet, under(hosted.plugins)) == plan(request, fleet, under(in_process))
-    assert [device.id for device in hosted.plan(fleet, devices=(gpus(2),)).answer.devices] == ["gpu-02", "gpu-03"]
+    assert [device.id for device in hosted.plan(fleet, devices=(gpus(2),)).outcome.devices] == ["gpu-02", "gpu-03"]
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_plugins_run_on_a_python_without_memfd_create(make_harness, monkeypatch)
 def test_rule_output_is_logged_and_truncated(make_harness):
     with structlog.testing.capture_logs() as logs:
         harness = make_harness(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
-        assert isinstance(harness.plan().answer, Placed)
+        assert isinstance(harness.plan().outcome, Placed)
         child = harness.host._child
         harness.host.close()
         child._output_reader.join()
@@ -197,7 +197,7 @@ def test_hung_rule_is_retried_after_a_cooldown(make_harness, tmp_path):
     harness.now += 59
     assert set(harness.rejections().values()) == {f"is rejected by f: {TIMED_OUT}"}
     harness.now += 1
-    assert isinstance(harness.plan().answer, Placed)
+    assert isinstance(harness.plan().outcome, Placed)
 
 
 def test_hung_rule_is_suspended_per_pool_and_globally_after_three_pools(make_harness):
@@ -230,7 +230,7 @@ def test_hung_picker_is_named(make_harness):
     fleet = a_fleet(a_gpu_node("a", 4), a_gpu_node("b", 2))
     result = harness.plan(fleet, devices=(gpus(2),))
     assert [rejection.text for rejection in result.rejections] == [f"is rejected by the picker for gpu: {TIMED_OUT}"]
-    assert result.answer.node == "b"  # exactly two GPUs, so the picker is not called
+    assert result.outcome.node == "b"  # exactly two GPUs, so the picker is not called
 
 
 def test_invalid_picker_result_rejects_the_node(make_harness):
@@ -245,8 +245,8 @@ def test_hung_admission_check_is_reported(make_harness):
     harness = make_harness(
         'p = Plugin("p", admit=lambda request: request.bundle == "ch" and time.sleep(1e6) or None)', SHORT_TIMEOUT
     )
-    assert harness.plan().answer.reason == f"p: {TIMED_OUT}"
-    assert harness.plan(bundle="other").answer.reason == f"p: {TIMED_OUT}"
+    assert harness.plan().outcome.reason == f"p: {TIMED_OUT}"
+    assert harness.plan(bundle="other").outcome.reason == f"p: {TIMED_OUT}"
 
 
 def test_changed_plugin_file_is_not_loaded_by_a_new_child(make_harness):

@@ -59,7 +59,7 @@ def test_a_job_that_was_dropped_stays_down_until_its_bundle_changes(store: Store
         with store.read() as tx:
             bundle = resources.get(tx, BUNDLE)
             assert isinstance(bundle, Bundle)
-            return [placement.answer for placement in preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))]
+            return [placement.outcome for placement in preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))]
 
     assert answers() == ["dropped"]
     other = a_bundle(a_job_entry("web"), a_job_entry("more"), pool=POOL.name)
@@ -137,7 +137,7 @@ def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store)
         {"name": "new machine 4", **large, "jobs": ["ch/primary/d", "ch/primary/e"]},
     ]
     assert planned.spend() == [{"pool": "local", "perHour": 0, "planned": 0.2, "unpriced": 2, "ceiling": 0.25}]
-    assert {placement.answer for placement in placements} == {"provision"}
+    assert {placement.outcome for placement in placements} == {"provision"}
 
 
 @pytest.mark.parametrize(
@@ -223,7 +223,7 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
         assert isinstance(bundle, Bundle)
         placements = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     times = [next_time("0 3 * * *", "UTC", now + day * 86_400) for day in range(3)]
-    assert [(placement.node, placement.answer) for placement in placements] == [
+    assert [(placement.node, placement.outcome) for placement in placements] == [
         ("a", "scheduled"),
         (None, "unschedulable"),
         ("a", "placed"),
@@ -250,7 +250,7 @@ def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store)
         assert isinstance(bundle, Bundle)
         (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     warning = "would need a new instance now; launching may take 10m, but startWithinSeconds is 60"
-    assert (placement.answer, placement.sentence.partition("; ")[2]) == ("scheduled", warning)
+    assert (placement.outcome, placement.sentence.partition("; ")[2]) == ("scheduled", warning)
 
 
 def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
@@ -268,7 +268,7 @@ def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
             bundle = resources.get(tx, BUNDLE)
             assert isinstance(bundle, Bundle)
             (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
-        pulls[image] = (placement.answer, placement.pulls)
+        pulls[image] = (placement.outcome, placement.pulls)
     assert pulls == {"nginx:1.26": ("placed", ""), "nginx:1.27": ("placed", "nginx:1.27")}
 
 

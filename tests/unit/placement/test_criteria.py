@@ -19,7 +19,7 @@ IMAGES = frozenset({"encoder:1", "base:2"})
 
 
 def winner(request, *nodes, claims=(), policy=ONE_TIER):
-    return plan(request, a_fleet(*nodes, claims=claims), policy).answer.node
+    return plan(request, a_fleet(*nodes, claims=claims), policy).outcome.node
 
 
 ORDER = {

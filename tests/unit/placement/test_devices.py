@@ -38,7 +38,7 @@ SPREAD = PoolPolicy(tiers=(TierPolicy(name="local", packing="spread"),))
 
 def assigned(*asks, policy=ONE_TIER, nodes=(), claims=(), **fields):
     """The ids of the devices assigned to a job, or the reason why it is unschedulable."""
-    result = plan(a_request(devices=asks, **fields), a_fleet(*nodes, claims=claims), policy).answer
+    result = plan(a_request(devices=asks, **fields), a_fleet(*nodes, claims=claims), policy).outcome
     return [device.id for device in result.devices] if isinstance(result, Placed) else result.reason
 
 

@@ -29,7 +29,7 @@ TWO_FIXED = PoolPolicy(tiers=(TierPolicy(name="near"), TierPolicy(name="far")))
 
 
 def outcome_of(request, fleet, policy=ONE_TIER):
-    return plan(request, fleet, policy).answer
+    return plan(request, fleet, policy).outcome
 
 
 def in_tier(tier, *names, **fields):
@@ -45,7 +45,7 @@ def test_one_tier_is_enough():
 def test_the_first_tier_that_fits_wins_and_later_tiers_are_skipped():
     fleet = a_fleet(*in_tier("far", "a"), *in_tier("near", "b"))
     result = plan(a_request(), fleet, TWO_FIXED)
-    assert result.answer == Placed("b", "near")
+    assert result.outcome == Placed("b", "near")
     assert [(tier.tier, tier.looked_at, tier.nodes, tier.feasible) for tier in result.tiers] == [
         ("near", True, 1, 1),
         ("far", False, 1, 0),
@@ -89,7 +89,7 @@ def test_a_shape_must_have_the_required_labels():
 def test_a_tier_at_max_nodes_falls_through_to_the_next():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), *in_tier("reserved", "b", has=1, booted=False))
     result = plan(a_request(ask=2), fleet, CLOUD)
-    assert (result.answer, result.tiers[0].no_machine) == (
+    assert (result.outcome, result.tiers[0].no_machine) == (
         Provision("on-demand", LARGE),
         "it is at its node limit (2 of 2)",
     )
@@ -98,7 +98,7 @@ def test_a_tier_at_max_nodes_falls_through_to_the_next():
 @pytest.mark.req("F171")
 def test_a_pinned_request_launches_no_instance():
     result = plan(a_request(pin="x"), a_fleet(*in_tier("reserved", "a")), CLOUD)
-    assert result.answer == Unschedulable("no node fits: 1 node is excluded: the job is pinned to x")
+    assert result.outcome == Unschedulable("no node fits: 1 node is excluded: the job is pinned to x")
     assert {tier.no_machine for tier in result.tiers} == {"the job is pinned to x"}
 
 
@@ -115,7 +115,7 @@ def test_a_new_instance_wins_over_a_node_in_a_later_tier():
 def test_an_elastic_tier_reports_that_provisioning_is_disabled():
     policy = replace(CLOUD, provisioning=False)
     result = plan(a_request(), a_fleet(*in_tier("on-demand", "a")), policy)
-    assert (result.answer, result.tiers[0].no_machine) == (
+    assert (result.outcome, result.tiers[0].no_machine) == (
         Placed("a", "on-demand"),
         "the server cannot launch instances",
     )
@@ -136,7 +136,7 @@ def test_each_tier_reports_why_it_launches_no_instance():
 def test_a_job_that_must_join_its_group_launches_no_instance():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), claims=[a_claim("a", "ch/primary/origin")])
     result = plan(a_request(ask=1, together=["ch/primary/origin"]), fleet, CLOUD)
-    assert result.answer == Unschedulable("no node fits: 1 node has 0 vCPU free, 1 needed")
+    assert result.outcome == Unschedulable("no node fits: 1 node has 0 vCPU free, 1 needed")
     assert result.tiers[0].no_machine == "the job must run with ch/primary/origin on a"
 
 
@@ -167,7 +167,7 @@ def a_backup(**fields):
 @pytest.mark.req("F107", "F109", "FA1")
 def test_a_forbid_rule_is_a_soft_constraint():
     result = plan(a_backup(forbid=FORBID_A), a_fleet(a_node("a")), ONE_TIER)
-    assert result.answer == Placed("a", "local", ("sameNode",))
+    assert result.outcome == Placed("a", "local", ("sameNode",))
 
 
 @pytest.mark.req("F108", "FA1")
@@ -266,7 +266,7 @@ def test_the_old_node_is_excluded_as_long_as_another_fits():
 @pytest.mark.req("FA15")
 def test_the_old_node_gets_a_second_chance_after_a_process_failure():
     result = plan(a_request(**FAILED_PROCESS), a_fleet(a_node("a"), a_node("b", has=0.5)), ONE_TIER)
-    assert result.answer == Placed("a", "local")
+    assert result.outcome == Placed("a", "local")
     assert [entry.node for entry in result.ranked] == ["a"]
     assert [rejection.node for rejection in result.rejections] == ["b"]
 
@@ -325,7 +325,7 @@ def test_planning_changes_nothing():
 
 def test_an_archived_pool_places_nothing():
     result = plan(a_request(), a_fleet(a_node("a")), PoolPolicy(tiers=(LOCAL,), archived=True))
-    assert result.answer == Unschedulable("the pool is archived")
+    assert result.outcome == Unschedulable("the pool is archived")
 
 
 def test_an_unmeasured_shape_offers_only_its_declared_resources():

@@ -84,7 +84,7 @@ class Incomparable(float):
 
 
 def outcome_of(policy, fleet=FLEET, **fields):
-    return plan(a_request(**fields), fleet, policy).answer
+    return plan(a_request(**fields), fleet, policy).outcome
 
 
 @pytest.mark.req("P24")
@@ -107,10 +107,10 @@ def test_a_plugin_filter_sees_only_nodes_that_pass_the_built_in_filters():
 @pytest.mark.req("PA25")
 def test_indexed_and_full_placement_agree_under_a_plugin_filter():
     policy = policy_with(filtering(lambda request, node: "not here" if node.name != "c" else True))
-    assert place(a_request(), FLEET, policy).answer == plan(a_request(), FLEET, policy).answer
-    assert place(a_request(), FLEET, policy).answer.node == "c"
+    assert place(a_request(), FLEET, policy).outcome == plan(a_request(), FLEET, policy).outcome
+    assert place(a_request(), FLEET, policy).outcome.node == "c"
     nowhere = policy_with(filtering(lambda request, node: "not here"))
-    assert place(a_request(), FLEET, nowhere).answer == plan(a_request(), FLEET, nowhere).answer
+    assert place(a_request(), FLEET, nowhere).outcome == plan(a_request(), FLEET, nowhere).outcome
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_a_misbehaving_scorer_rejects_the_node_with_a_reason(rule, reason):
     assert [
         (rejection.node, rejection.text.startswith(f"is rejected by s: {reason}")) for rejection in result.rejections
     ] == [("a", True)]
-    assert result.answer.node == "b"
+    assert result.outcome.node == "b"
 
 
 def test_the_previous_trace_function_is_restored():
@@ -263,7 +263,7 @@ def test_a_level_may_name_a_scorer():
 def test_the_highest_score_wins_and_ties_break_by_name():
     best = scoring(lambda request, node: 1 if node.name in "bc" else 0)
     assert outcome_of(policy_with(best, ranking=WEIGHTED._replace(top_n=1))).node == "b"
-    assert place(a_request(), FLEET, policy_with(best)).answer.node == "b"
+    assert place(a_request(), FLEET, policy_with(best)).outcome.node == "b"
 
 
 @pytest.mark.req("P86")
@@ -336,7 +336,7 @@ def test_a_pick_is_cached_for_the_whole_plan():
 def test_an_admission_rule_applies_to_the_whole_request():
     denying = Plugin("hours", admit=lambda request: f"{request.bundle} only at night")
     for result in (plan(a_request(), FLEET, policy_with(denying)), place(a_request(), FLEET, policy_with(denying))):
-        assert result.answer.reason == "hours: ch only at night"
+        assert result.outcome.reason == "hours: ch only at night"
     failing = Plugin("hours", admit=raises)
     assert outcome_of(policy_with(failing)).reason == "hours: failed: ValueError: no such rack"
     assert isinstance(outcome_of(policy_with(Plugin("hours", admit=lambda request: None))), Placed)

@@ -65,14 +65,14 @@ def test_the_default_ranking_is_lexicographic():
 def test_the_weighted_ranking_draws_among_the_best_five():
     fleet = a_fleet(*(a_node(name) for name in "abcdefg"), claims=[a_claim("g", ask=2)])
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
-    drawn = {plan(a_request(), fleet, policy, seed=seed).answer.node for seed in range(200)}
+    drawn = {plan(a_request(), fleet, policy, seed=seed).outcome.node for seed in range(200)}
     assert drawn == set("gabcd")
 
 
 @pytest.mark.req("P105")
 def test_a_draw_includes_every_node_if_there_are_fewer_than_five():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
-    drawn = {plan(a_request(), a_fleet(a_node("a"), a_node("b")), policy, seed=seed).answer.node for seed in range(50)}
+    drawn = {plan(a_request(), a_fleet(a_node("a"), a_node("b")), policy, seed=seed).outcome.node for seed in range(50)}
     assert drawn == {"a", "b"}
 
 
@@ -80,7 +80,7 @@ def test_a_draw_includes_only_nodes_that_tie_on_higher_levels():
     ranking = ranking_from({"levels": [["booted"], ["packing"]], "topN": 5})
     policy = PoolPolicy(tiers=(LOCAL,), ranking=ranking)
     fleet = a_fleet(a_node("a", booted=False), a_node("b"), a_node("c"), claims=[a_claim("c", ask=2)])
-    assert {plan(a_request(), fleet, policy, seed=seed).answer.node for seed in range(50)} == {"b", "c"}
+    assert {plan(a_request(), fleet, policy, seed=seed).outcome.node for seed in range(50)} == {"b", "c"}
 
 
 @pytest.mark.req("PD15", "PA17")
@@ -93,7 +93,7 @@ def test_a_draw_returns_an_index_below_the_number_of_choices():
 def test_a_preview_picks_the_best_node():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     fleet = a_fleet(*(a_node(name) for name in "abcdefg"), claims=[a_claim("g", ask=2)])
-    assert plan(a_request(), fleet, policy).answer.node == "g"
+    assert plan(a_request(), fleet, policy).outcome.node == "g"
 
 
 def test_the_candidates_of_a_draw_are_reported_as_drawn():
@@ -142,7 +142,7 @@ def test_tier_names_must_be_unique_within_a_pool():
 
 def test_the_default_ranking_ignores_the_seed():
     fleet = a_fleet(*(a_node(name) for name in "abc"))
-    assert {plan(a_request(), fleet, ONE_TIER, seed=seed).answer.node for seed in range(20)} == {"a"}
+    assert {plan(a_request(), fleet, ONE_TIER, seed=seed).outcome.node for seed in range(20)} == {"a"}
 
 
 @pytest.mark.req("P105", "P106")
@@ -150,7 +150,7 @@ def test_two_planners_on_one_snapshot_collide_in_about_a_fifth_of_the_draws():
     fleet = a_fleet(*(a_node(name) for name in "abcdefgh"))
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     drawn = [
-        [place(a_request(), fleet, policy, seed=f"{planner}-{n}").answer.node for n in range(1000)] for planner in "xy"
+        [place(a_request(), fleet, policy, seed=f"{planner}-{n}").outcome.node for n in range(1000)] for planner in "xy"
     ]
     assert set(drawn[0]) == set("abcde")
     assert 0.15 < sum(first == second for first, second in zip(*drawn, strict=True)) / 1000 < 0.25

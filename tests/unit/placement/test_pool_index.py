@@ -14,8 +14,8 @@ GPU = {"rmctl/cap.gpu": "*"}
 
 
 def node_of(request, fleet):
-    answer = place(request, fleet, ONE_TIER).answer
-    return answer.node if isinstance(answer, Placed) else None
+    outcome = place(request, fleet, ONE_TIER).outcome
+    return outcome.node if isinstance(outcome, Placed) else None
 
 
 def count_rankings(work):

@@ -107,6 +107,6 @@ def test_instance_type_selection_accounts_for_services():
     for services, chosen in (((), "small"), ((ship(),), "large"), ((ship(9),), "small")):
         fleet = FleetView()
         fleet.put_services(services)
-        outcome = place(job_request(2), fleet, policy).answer
+        outcome = place(job_request(2), fleet, policy).outcome
         assert isinstance(outcome, Provision)
         assert outcome.shape.instance_type == chosen

@@ -70,7 +70,7 @@ def test_a_tier_enum_field_accepts_only_its_allowed_values(
 
 @pytest.mark.req("F5", "F8", "F10")
 def test_a_local_servers_tier_is_fixed_and_never_launches() -> None:
-    assert plan(a_request(ask=1), FleetView(), provisioning_policy(FIXED)).answer == Unschedulable(
+    assert plan(a_request(ask=1), FleetView(), provisioning_policy(FIXED)).outcome == Unschedulable(
         "the pool has no nodes", "noCapacityInAnyPool"
     )
     assert "scaleOut" in next(iter(problems({**FIXED, "scaleOut": "elastic", "candidateInstanceTypes": [SHAPE]})))
@@ -95,7 +95,7 @@ def test_an_elastic_tier_launches_a_candidate_type_with_its_declared_capacity() 
     encoder = {**SHAPE, "capabilities": ["nvenc"], "memoryMiB": 16384}
     outcome = plan(
         a_request(ask=3), FleetView(), provisioning_policy(a_tier(candidateInstanceTypes=[small, encoder]))
-    ).answer
+    ).outcome
     assert isinstance(outcome, Provision)
     assert (outcome.shape.instance_type, outcome.shape.capacity) == ("m5.xlarge", Amounts(4000, 4, 16384))
     assert problems(a_tier(candidateInstanceTypes=[])) == {
@@ -141,7 +141,7 @@ def test_a_tier_at_max_nodes_falls_through_to_the_next(max_nodes: int | None, no
     policy = provisioning_policy(a_tier(**limit), a_tier(name="later"))
     kinds = ({"booted": False}, {"no_schedule": ("cordoned",)}, {})
     fleet = a_fleet(*(a_node(f"n{n}", tier="cloud", cloud="aws", has=0.5, **kinds[n % 3]) for n in range(nodes)))
-    outcome = plan(a_request(ask=3), fleet, policy).answer
+    outcome = plan(a_request(ask=3), fleet, policy).outcome
     assert isinstance(outcome, Provision)
     assert outcome.tier == tier
 
@@ -262,7 +262,7 @@ def test_an_invalid_ranking_is_rejected(levels: Any, path: str, message: str) ->
 
 def test_a_tier_without_an_image_falls_through_to_the_next() -> None:
     policy = provisioning_policy(a_tier(machine=None), a_tier(name="later"))
-    outcome = plan(a_request(ask=3), FleetView(), policy).answer
+    outcome = plan(a_request(ask=3), FleetView(), policy).outcome
     assert isinstance(outcome, Provision)
     assert (outcome.tier, policy.tiers[0].closed) == ("later", "machine.image is not set")
 

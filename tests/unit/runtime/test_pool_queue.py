@@ -311,7 +311,7 @@ def test_short_jobs_fill_the_gap_before_a_nomination(pool, fleet):
     for name, (gpus, seconds) in jobs.items():
         stage.submit(name, gpus, seconds=seconds, node="n1")
     assert stage.states(*jobs) == ["Queued", "Queued", "n1", "n1"]
-    assert [job.node or job.answer for job in planned] == ["queued", "queued", "n1", "n1"]
+    assert [job.node or job.outcome for job in planned] == ["queued", "queued", "n1", "n1"]
     assert [job.sentence for job in planned[:2]] == [ready(stage.job(name))[1][11:] for name in ("long", "endless")]
     with fleet.store.read() as tx:
         assert replay(tx, int(stage.job("short").status.decision), fleet.manager.fleet).equal
@@ -324,7 +324,7 @@ def test_a_plan_accounts_for_the_nominations_that_it_would_add(pool):
     stage = pool(BACKFILL)
     stage.submit("running", 2)
     planned = stage.plan(large=a_gpu_bundle(4), small=a_gpu_bundle(1), never=a_gpu_bundle(5))
-    assert [job.answer for job in planned] == ["queued", "queued", "unschedulable"]
+    assert [job.outcome for job in planned] == ["queued", "queued", "unschedulable"]
     assert planned[0].sentence == "4 gpu on n1 are held for it"
 
 
@@ -489,7 +489,7 @@ def test_a_gang_is_one_entry_with_one_nomination_for_all_its_members(pool, fleet
     planned = stage.plan(**{name: a_gpu_bundle(gpus, gang=True, count=size) for name, (gpus, size) in gangs.items()})
     for name, (gpus, size) in gangs.items():
         stage.submit(name, gpus, gang=True, count=size)
-    assert [job.answer for job in planned] == ["queued"] * 2 + ["unschedulable"] * 11
+    assert [job.outcome for job in planned] == ["queued"] * 2 + ["unschedulable"] * 11
     assert (stage.states(*gangs), sorted(stage.held("pair"))) == (["Queued", "NoFit", "NoFit"], ["n1", "n3"])
     assert ready(stage.job("pair"))[1] == f"is queued: {planned[0].sentence}"
     assert [name for name in problems(fleet)[0] if name.startswith("pair")] == []

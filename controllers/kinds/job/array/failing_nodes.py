@@ -50,4 +50,4 @@ def _fits_elsewhere(array: ArrayState, failing: list[str]) -> bool:
     with queueing.holding(builder, view.fleet) as fleet:
         request = placement_request(array.job, builder.status, view, fleet, builder.facts.excluded, now=builder.now)
         result = place(further_slot_request(request), fleet, view.provisioner(view.pool).policy)
-    return isinstance(result.answer, Placed)
+    return isinstance(result.outcome, Placed)
