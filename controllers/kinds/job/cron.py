@@ -124,11 +124,11 @@ def _initialize_schedule(builder: DecisionBuilder, *, is_running: bool) -> Decis
 
 def _reset_if_changed(builder: DecisionBuilder, schedule: Schedule) -> DecisionBuilder:
     """Reset the schedule after it changes or the job is resumed, so that earlier runs are not backfilled."""
-    clock, active, now = _cron_status(builder), builder.job.spec.active, builder.now
+    cron_status, active, now = _cron_status(builder), builder.job.spec.active, builder.now
     begin = builder.job.spec.start_date_time
     timetable = f"{schedule.cron} {schedule.time_zone}" + ("" if begin is None else f" from {rfc3339(begin)}")
-    resumed = clock.suspended and active
-    if clock.timetable != timetable or resumed or clock.since > now + MAX_CLOCK_SKEW_SECONDS:
+    resumed = cron_status.suspended and active
+    if cron_status.timetable != timetable or resumed or cron_status.since > now + MAX_CLOCK_SKEW_SECONDS:
         builder = _update_cron_status(builder, timetable=timetable, since=now, next_run_time=None)
     return _update_cron_status(builder, suspended=not active)
 
@@ -212,12 +212,12 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
 
 def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> DecisionBuilder:
     """Record the outcome of the current run, if there is one. Consecutive missed runs share one history entry."""
-    clock, now = _cron_status(builder), builder.now
-    if clock.run is None:
+    cron_status, now = _cron_status(builder), builder.now
+    if cron_status.run is None:
         return builder
-    ended_at = now if clock.run.ended_at is None else clock.run.ended_at
-    run = clock.run.model_copy(update={"outcome": outcome, "detail": detail, "ended_at": ended_at})
-    runs = clock.runs
+    ended_at = now if cron_status.run.ended_at is None else cron_status.run.ended_at
+    run = cron_status.run.model_copy(update={"outcome": outcome, "detail": detail, "ended_at": ended_at})
+    runs = cron_status.runs
     if outcome == "missed" and runs and runs[0].outcome == "missed":
         run, runs = run.model_copy(update={"skipped": run.skipped + runs[0].skipped + 1}), runs[1:]
     if outcome == "succeeded":
@@ -290,12 +290,12 @@ def start_time(spec: JobSpec, status: JobStatus) -> float | None:
     return run.time if run is not None else spec.start_date_time if spec.schedule is None else None
 
 
-def last_handled(spec: JobSpec, clock: Clock) -> float:
+def last_handled(spec: JobSpec, cron_status: Clock) -> float:
     """Return the Unix time after which the next run must be scheduled.
 
     This prevents duplicate runs, and runs before `startDateTime`.
     """
-    return clock.since if spec.start_date_time is None else max(clock.since, spec.start_date_time - 1)
+    return cron_status.since if spec.start_date_time is None else max(cron_status.since, spec.start_date_time - 1)
 
 
 def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -303,11 +303,11 @@ def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
     if not builder.job.spec.is_cron:
         message = "is stopped: only the primary replica runs on the schedule"
         return builder.with_status(phase="dormant").report(condition("Ready", True, "Dormant", message))
-    clock = builder.status.schedule or Clock(since=builder.now)
-    if clock.run is not None:
+    cron_status = builder.status.schedule or Clock(since=builder.now)
+    if cron_status.run is not None:
         return None
-    upcoming = _next_time(builder.job.spec, clock, builder.now)
-    return builder.with_status(phase="scheduled").report(_between_runs(clock, upcoming), next_reconcile=upcoming)
+    upcoming = _next_time(builder.job.spec, cron_status, builder.now)
+    return builder.with_status(phase="scheduled").report(_between_runs(cron_status, upcoming), next_reconcile=upcoming)
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
@@ -315,26 +315,26 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     job, status, schedule, now = builder.job, builder.status, builder.job.spec.schedule, builder.now
     if status.schedule is None or schedule is None or job.deleting:
         return builder
-    clock, events = _with_start(status.schedule, status)
-    upcoming = None if status.verdict or not job.spec.active else _next_time(job.spec, clock, now)
-    clock = clock.model_copy(update={"next_run_time": upcoming})
+    cron_status, events = _with_start(status.schedule, status)
+    upcoming = None if status.verdict or not job.spec.active else _next_time(job.spec, cron_status, now)
+    cron_status = cron_status.model_copy(update={"next_run_time": upcoming})
     run_conditions = tuple(
-        _ready_during_run(existing, status, clock) if existing.type == "Ready" else existing
+        _ready_during_run(existing, status, cron_status) if existing.type == "Ready" else existing
         for existing in status.conditions
     )
-    if upcoming is not None and (overdue := _overdue(clock)) is not None:
+    if upcoming is not None and (overdue := _overdue(cron_status)) is not None:
         run_conditions = (*(existing for existing in run_conditions if existing.type != overdue.type), overdue)
-    lead = 0.0 if builder.view.pool is None or clock.run is not None else builder.view.pool.spec.lead_seconds
+    lead = 0.0 if builder.view.pool is None or cron_status.run is not None else builder.view.pool.spec.lead_seconds
     due_at = [] if upcoming is None else [upcoming - lead]
-    if clock.run is not None and clock.run.started_at is None:
-        due_at.append(clock.run.time + schedule.start_within_seconds)
-    reported = builder.with_status(schedule=clock, conditions=run_conditions).adding(events=events)
+    if cron_status.run is not None and cron_status.run.started_at is None:
+        due_at.append(cron_status.run.time + schedule.start_within_seconds)
+    reported = builder.with_status(schedule=cron_status, conditions=run_conditions).adding(events=events)
     return reported.requeue_at(*(at for at in due_at if at > now))
 
 
-def _next_time(spec: JobSpec, clock: Clock, now: float) -> float:
+def _next_time(spec: JobSpec, cron_status: Clock, now: float) -> float:
     """Return the next scheduled time, reusing the one in the status if it is still in the future."""
-    after, stored = max(now, last_handled(spec, clock)), clock.next_run_time
+    after, stored = max(now, last_handled(spec, cron_status)), cron_status.next_run_time
     assert spec.schedule is not None
     return (
         stored
@@ -343,23 +343,23 @@ def _next_time(spec: JobSpec, clock: Clock, now: float) -> float:
     )
 
 
-def _with_start(clock: Clock, status: JobStatus) -> tuple[Clock, tuple[Event, ...]]:
+def _with_start(cron_status: Clock, status: JobStatus) -> tuple[Clock, tuple[Event, ...]]:
     """Record that the run's instance is running, with a RunStarted event the first time."""
-    run = clock.run
+    run = cron_status.run
     if run is None or status.phase != "running" or status.started_at is None:
-        return clock, ()
+        return cron_status, ()
     started_at = status.started_at if run.started_at is None else run.started_at
     events = () if run.started_at is not None else (Event("RunStarted", f"run started on {status.node}"),)
     running = run.model_copy(update={"started_at": started_at, "ended_at": None, "node": status.node or run.node})
-    return clock.model_copy(update={"run": running, "last_run_time": run.time}), events
+    return cron_status.model_copy(update={"run": running, "last_run_time": run.time}), events
 
 
-def _ready_during_run(ready: Condition, status: JobStatus, clock: Clock) -> Condition:
+def _ready_during_run(ready: Condition, status: JobStatus, cron_status: Clock) -> Condition:
     """Adjust the Ready condition during a run.
 
     A run that is starting or running counts as healthy, unless an earlier run failed and none has succeeded since.
     """
-    run, problem, in_backoff = clock.run, clock.problem, status.phase == "backoff"
+    run, problem, in_backoff = cron_status.run, cron_status.problem, status.phase == "backoff"
     if run is None or not (in_backoff or ready.reason in HEALTHY_REASONS):
         return ready
     if problem is not None:
@@ -372,16 +372,16 @@ def _ready_during_run(ready: Condition, status: JobStatus, clock: Clock) -> Cond
     return condition("Ready", True, "Scheduled" if ready.reason == "Scheduled" else "Running", ready.message)
 
 
-def _overdue(clock: Clock) -> Condition | None:
+def _overdue(cron_status: Clock) -> Condition | None:
     """Return the RunOverdue condition if runs are failing to start or to finish.
 
     Unlike Ready, this condition does not change each time a new run begins.
     """
-    run = clock.run
+    run = cron_status.run
     if run is not None and run.skipped:
         message = f"run scheduled for {rfc3339(run.time)} has not finished; {counted(run.skipped, 'later run')} skipped"
         return condition("RunOverdue", True, "NotFinished", message)
-    last = next((run for run in clock.runs if run.outcome != "stopped" or run.replaced), None)
+    last = next((run for run in cron_status.runs if run.outcome != "stopped" or run.replaced), None)
     if last is not None and last.outcome == "stopped":
         message = f"run scheduled for {rfc3339(last.time)} had not finished when the next run replaced it"
         return condition("RunOverdue", True, "NotFinished", message)
@@ -390,11 +390,13 @@ def _overdue(clock: Clock) -> Condition | None:
     return None
 
 
-def _between_runs(clock: Clock, upcoming: float) -> Condition:
+def _between_runs(cron_status: Clock, upcoming: float) -> Condition:
     next_run = f"next run at {rfc3339(upcoming)}"
-    if clock.problem is not None:
-        return condition("Ready", False, _reason(clock.problem), f"{_describe_failure(clock.problem)}; {next_run}")
-    last = next((run for run in clock.runs if run.outcome == "succeeded"), None)
+    if cron_status.problem is not None:
+        return condition(
+            "Ready", False, _reason(cron_status.problem), f"{_describe_failure(cron_status.problem)}; {next_run}"
+        )
+    last = next((run for run in cron_status.runs if run.outcome == "succeeded"), None)
     took = "" if last is None else f"; last run took {format_duration(last.ran_seconds)}"
     return condition("Ready", True, "Scheduled", f"{next_run}{took}")
 
