@@ -18,7 +18,7 @@ from tests.simulation.profiles import PROFILES, Rates
 from tests.simulation.world import World
 from tests.support.builders import a_bundle
 
-PROFILE = replace(PROFILES["servers"], most=Rates(), nodes=0, drift=0.0, limits=((15, 60),))
+PROFILE = replace(PROFILES["servers"], max_rates=Rates(), nodes=0, drift=0.0, limits=((15, 60),))
 IDLE_MINUTES = 5
 SETTLE_SECONDS = 30
 

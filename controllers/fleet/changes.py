@@ -142,17 +142,17 @@ class RequireUnconsumed:
 class TakeSlot:
     """Acquire a move slot for a job or, if no limit is given, only add the job to the queue for a slot.
 
-    `most` is the limit on concurrent moves in the pool. The decision is rejected if the limit has been reached.
+    `limit` caps the concurrent moves in the pool. The decision is rejected if the limit has been reached.
     """
 
     slot: MoveSlot
-    most: int | None = None
+    limit: int | None = None
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
-        if self.most is None:
+        if self.limit is None:
             move_slots.wait(tx, self.slot)
         else:
-            move_slots.take(tx, self.slot, self.most)
+            move_slots.take(tx, self.slot, self.limit)
 
 
 @dataclass(frozen=True)

@@ -32,7 +32,7 @@ _booking_columns = ("node", "device", "allocation", "units", "starts_at", "ends_
 _book = prepared(
     insert(device_bookings).from_select(
         list(_booking_columns),
-        select(*(bindparam(name) for name in _booking_columns)).where(bindparam("most", type_=Integer) <= WHOLE),
+        select(*(bindparam(name) for name in _booking_columns)).where(bindparam("peak_units", type_=Integer) <= WHOLE),
     )
 )
 _free = prepared(delete(device_bookings).where(device_bookings.c.allocation == bindparam("a")))
@@ -69,7 +69,7 @@ def book(tx: Tx, allocation: Allocation) -> None:
     peak_units = windows.peak_units(tx, allocation) if allocation.devices else {}
     for device, units in allocation.devices:
         values = {"node": node, "device": device, "allocation": allocation.id, "units": units, "starts_at": start}
-        values |= {"ends_at": allocation.ends_at, "most": peak_units[device]}
+        values |= {"ends_at": allocation.ends_at, "peak_units": peak_units[device]}
         if tx.write(_book, values).rowcount == 0:
             raise InsufficientCapacity(node, f"device {device} of {node} is already booked")
 

@@ -53,10 +53,10 @@ OPERATIONS = {
 
 @dataclass(frozen=True)
 class Profile:
-    """Each run draws its fault rates between the lower bounds `always` and the upper bounds `most`."""
+    """Each run draws its fault rates between the lower bounds `always` and the upper bounds `max_rates`."""
 
     name: str
-    most: Rates = Rates()
+    max_rates: Rates = Rates()
     always: Rates = Rates()
     operations: Mapping[str, float] = field(default_factory=lambda: OPERATIONS)
     bundles: int = 4
@@ -119,7 +119,7 @@ class Profile:
         """Draw the rates for one run. Some runs omit a fault type, so that the others are also tested in isolation."""
         drawn = {}
         for rate in fields(Rates):
-            upper, lower = getattr(self.most, rate.name), getattr(self.always, rate.name)
+            upper, lower = getattr(self.max_rates, rate.name), getattr(self.always, rate.name)
             roll = random.random()
             drawn[rate.name] = max(lower, upper * random.random() if roll < 0.6 else 0)
         return replace(Rates(), **drawn)

@@ -258,7 +258,7 @@ class JobStage:
             self.nodes[machine.node] = NodeState(machine.node, connected=False, machine="m5.large of aws")
         for guard in decision.guards:
             match guard:
-                case TakeSlot(slot=slot, most=limit):
+                case TakeSlot(slot=slot, limit=limit):
                     self.slots[slot.uid] = replace(slot, taken=limit is not None)
                 case FreeSlot(uid=uid):
                     self.slots.pop(uid, None)
