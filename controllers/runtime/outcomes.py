@@ -91,7 +91,7 @@ class Outcomes:
         except Exception:
             if tx is not None:
                 raise
-            return "untold"  # the key is retried when its lease expires
+            return "unrecorded"  # the key is retried when its lease expires
         return outcome
 
     def _end_claim(self, tx: Tx, claim: QueueClaim, end: Callable[[Tx], None]) -> None:

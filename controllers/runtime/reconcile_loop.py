@@ -215,11 +215,11 @@ class ReconcileLoop:
                 excluded[shortage.node] = shortage.reason
             else:
                 if out_of_attempts or decision.requeue_after is None:
-                    return "lost races" if out_of_attempts else "settled"
+                    return "capacity conflict" if out_of_attempts else "settled"
                 fields.update(_describe_wait(resource, decision))
                 return "requeued"
         tx.attempt(partial(queue.requeue, claim=claim, delay=0.0))
-        return "lost races"
+        return "capacity conflict"
 
     def _decide(
         self,

@@ -189,9 +189,9 @@ class WorkerPool(Generic[C]):
             raise
         except Exception as error:
             if isinstance(failed := translate_error(error), Failed):
-                log.warning("failed to claim work", crew=self._name, error=str(failed))
+                log.warning("failed to claim work", worker_pool=self._name, error=str(failed))
             else:
-                log.exception("failed to claim work", crew=self._name)
+                log.exception("failed to claim work", worker_pool=self._name)
             raise
 
     def committed(self, result: tuple[Sequence[C], bool, float | None]) -> None:
