@@ -91,7 +91,7 @@ class FleetReader(Reader):
         """Return the node's devices as seen by the placer, in the order reported by the node."""
         return device_bookings.devices_of(self._tx, node)
 
-    def refusals(self, node: str, since: float) -> Sequence[EffectRecord]:
+    def rejections(self, node: str, since: float) -> Sequence[EffectRecord]:
         """Return the start commands that the node has rejected since a Unix time, oldest first.
 
         Rejections caused by an invalid job spec are excluded.

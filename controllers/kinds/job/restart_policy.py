@@ -76,7 +76,7 @@ class InstanceEnd(NamedTuple):
     summary: str
 
 
-class RejectedStart(NamedTuple):
+class SlotRefusal(NamedTuple):
     """The rejection of a slot, which has no effect of its own. The fields are those of an `EffectRecord`."""
 
     target: str
@@ -149,7 +149,7 @@ def _without_streaks(status: JobStatus) -> JobStatus:
 
 
 def after_refusal(
-    job: Job, status: JobStatus, start: EffectRecord | RejectedStart, now: float, machine_image: str = ""
+    job: Job, status: JobStatus, start: EffectRecord | SlotRefusal, now: float, machine_image: str = ""
 ) -> Recovery:
     """Handle a rejected start: fail the job if its spec is invalid, or retry elsewhere without counting a restart.
 
@@ -158,7 +158,7 @@ def after_refusal(
     status = updated(without_instance(status), attempt=status.next_attempt)
     if start.code == CANCELLED:
         return Recovery(status)
-    reason, event = start.error or start.code or "no reason given", rejection_event(start)
+    reason, event = start.error or start.code or "no reason given", refusal_event(start)
     if start.code == INVALID_SPEC:
         recovery = mark_failed(job, status, Verdict(reason="InvalidSpec", message=reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
@@ -172,13 +172,13 @@ def after_refusal(
     return Recovery(with_refusal(status, start, now, machine_image), (event,), start.target)
 
 
-def rejection_event(start: EffectRecord | RejectedStart) -> Event:
+def refusal_event(start: EffectRecord | SlotRefusal) -> Event:
     reason = start.error or start.code or "no reason given"
     message = f"{start.target}: {start.code}: {reason}" if start.code else f"{start.target}: {reason}"
     return Event("JobRejected", message, "Warning", {"node": start.target, "code": start.code or ""})
 
 
-def with_refusal(status: JobStatus, start: EffectRecord | RejectedStart, now: float, machine_image: str) -> JobStatus:
+def with_refusal(status: JobStatus, start: EffectRecord | SlotRefusal, now: float, machine_image: str) -> JobStatus:
     """Add a rejected start to `status.refusals` if the node lacks something that the job needs.
 
     A missing container engine or permission is already visible in the node's labels. It is therefore recorded only for

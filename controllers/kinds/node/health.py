@@ -36,7 +36,7 @@ class HealthReport:
     the instances that failed before becoming ready, and `elsewhere` the UIDs of their jobs that now run on other nodes.
     """
 
-    refusals: Sequence[Rejection] = ()
+    rejections: Sequence[Rejection] = ()
     last_run: float = 0.0
     last_ready: float = 0.0
     ended: Sequence[Instance] = ()
@@ -63,18 +63,18 @@ class Streak:
 def observe(node: Node, rules: Health, reader: FleetReader) -> HealthReport:
     """Gather the evidence. Live instances are read only if the node is unhealthy or has reached the threshold."""
     since, threshold = _counts_from(node, rules, reader.now), rules.rejection_escalation_count
-    refused = (record for record in reader.refusals(node.name, since) if not _is_node_service(record, reader))
-    refusals = tuple(map(_rejection, refused))
+    rejected = (record for record in reader.rejections(node.name, since) if not _is_node_service(record, reader))
+    rejections = tuple(map(_rejection, rejected))
     ended = [
         instance for instance in reader.early_exits(node.name, since, IMMEDIATE_FAILURE_SECONDS) if _failed(instance)
     ]
-    matters = node.status.unhealthy is not None or max(len(refusals), len(ended)) >= threshold
+    matters = node.status.unhealthy is not None or max(len(rejections), len(ended)) >= threshold
     live = (
         [instance for instance in reader.instances(node=node.name) if instance.state in LIVE_STATES] if matters else []
     )
     suspects = {instance.uid for instance in ended} if len(ended) >= threshold else set()
     return HealthReport(
-        refusals=refusals,
+        rejections=rejections,
         last_run=max((instance.started_at or 0.0 for instance in live), default=0.0),
         last_ready=max((instance.ready_at or 0.0 for instance in live), default=0.0),
         ended=tuple(sorted(ended, key=lambda instance: (instance.at, instance.uid))),
@@ -85,7 +85,7 @@ def observe(node: Node, rules: Health, reader: FleetReader) -> HealthReport:
 def assess_health(node: Node, report: HealthReport, rules: Health, now: float) -> HealthState:
     """Assess the node. It stays unhealthy until a job runs on it or the cooldown ends; older failures then expire."""
     previous, cooldown = node.status.unhealthy, rules.unhealthy_cooldown_ms / 1000
-    rejections = _latest({*node.status.rejections, *report.refusals})
+    rejections = _latest({*node.status.rejections, *report.rejections})
     if previous is not None:
         succeeded_at = report.last_run if previous.reason == "Rejections" else report.last_ready
         if succeeded_at > previous.since or now >= previous.since + cooldown:
@@ -105,12 +105,14 @@ def assess_health(node: Node, report: HealthReport, rules: Health, now: float) -
 
 def _after(report: HealthReport, since: float) -> HealthReport:
     """Drop the failures that caused an earlier unhealthy period."""
-    refusals = tuple(refusal for refusal in report.refusals if refusal.at > since)
-    return changed(report, refusals=refusals, ended=tuple(instance for instance in report.ended if instance.at > since))
+    rejections = tuple(rejection for rejection in report.rejections if rejection.at > since)
+    return changed(
+        report, rejections=rejections, ended=tuple(instance for instance in report.ended if instance.at > since)
+    )
 
 
 def _check_rejections(report: HealthReport, rules: Health) -> Unhealthy | None:
-    streak = _find_streak([(refusal.at, refusal.job) for refusal in report.refusals], rules, distinct=False)
+    streak = _find_streak([(rejection.at, rejection.job) for rejection in report.rejections], rules, distinct=False)
     if streak is None or report.last_run > streak.at:
         return None
     message = f"rejected {rules.rejection_escalation_count} starts within {format_duration(_window(rules))}"

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
 from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
-from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, RejectedStart
+from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.kinds.job.stopping import DISCONNECTED_CHECK_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, is_stop, slot_number
@@ -176,7 +176,7 @@ def _could_not_run(slot: Slot) -> bool:
 def _avoid_node(array: ArrayState, slot: Slot) -> None:
     """Treat the slot's failure as a rejected start, which delays the next slot or fails the job."""
     builder = array.builder
-    start = RejectedStart(slot.node, slot.rejection or NEVER_RAN, slot.reason)
+    start = SlotRefusal(slot.node, slot.rejection or NEVER_RAN, slot.reason)
     image = builder.view.image_of_new_instance(slot.node, builder.now)
     result = restart_policy.after_refusal(array.job, builder.status, start, builder.now, image)
     array.builder = changed(builder, status=result.status).adding(events=result.events)

@@ -54,7 +54,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     elif _has_lost_members(builder) or _has_missed_start(builder, others):
         builder = _restart(builder, builder.status.next_attempt)
     else:
-        builder = _recover_from_rejection(builder)
+        builder = _recover_from_refusal(builder)
     if stage_of(builder.status) == "joined":
         builder = with_stage(builder, "waiting")  # it joins again if it still needs a node
     if (claim := builder.wanted_claim) is not None:
@@ -80,7 +80,7 @@ def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
     return not is_begun and isinstance(state, Exited | Missing | NodeLost)
 
 
-def _recover_from_rejection(builder: DecisionBuilder) -> DecisionBuilder:
+def _recover_from_refusal(builder: DecisionBuilder) -> DecisionBuilder:
     """Treat a prepared instance that its node refuses to launch like any other rejected start."""
     claim, begin = builder.wanted_claim, builder.view.effects.get(instances.parse_id(builder.wanted).begin_key)
     if claim is None or begin is None or begin.state != "rejected" or not _is_prepared(builder):

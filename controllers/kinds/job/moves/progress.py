@@ -27,7 +27,7 @@ from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import (
     FAILURE,
     RULES,
-    rejection_event,
+    refusal_event,
     with_new_run,
     with_refusal,
 )
@@ -218,7 +218,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
     elif observed.target == "over":
         reason += _describe_target_failure(target)
     if isinstance(target, StartRefused) and refused:
-        builder = builder.adding(events=(rejection_event(target.record),))
+        builder = builder.adding(events=(refusal_event(target.record),))
     image = builder.view.image_of_new_instance(move.target_node or "", builder.now)
     rejected = next((record for record in _starts_of_target(builder, move) if record.state == "rejected"), None)
     if image and rejected is not None and not move.is_replacement:
@@ -255,7 +255,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         paused=pause is not None and pause.state == "applied",
         booting=_is_booting(builder, move),
         late=move_record.is_timed_out(move, builder.now),
-        abort=_handover_rejection(builder, move) or ("" if follows else _abort_reason(builder, move)),
+        abort=_handover_refusal(builder, move) or ("" if follows else _abort_reason(builder, move)),
     )
 
 
@@ -327,7 +327,7 @@ def _progress_of(builder: DecisionBuilder, move: Move, row: Instance) -> TargetS
             return "ordered"
 
 
-def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
+def _handover_refusal(builder: DecisionBuilder, move: Move) -> str:
     """Return the reason if an agent rejected the output handover, or an empty string."""
     records = builder.view.effects
     for name in ("pause", "apply"):
