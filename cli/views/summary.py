@@ -28,7 +28,7 @@ class Summary(NamedTuple):
     reason: str
     where: str = "-"
     detail: str = ""
-    sentence: str = ""
+    headline: str = ""
     facts: Sequence[Document] = ()
     stalled: bool = False
 
@@ -45,7 +45,7 @@ class Summary(NamedTuple):
     def scoped(self, scope: ScopeMessage) -> Summary:
         """Make the suggested commands refer to the resource's project."""
         project = namespace(self.document)
-        return self._replace(detail=scope(self.detail, project), sentence=scope(self.sentence, project))
+        return self._replace(detail=scope(self.detail, project), headline=scope(self.headline, project))
 
 
 def read_table(response: Document, kind: str) -> list[Summary]:
@@ -72,7 +72,7 @@ def summary_from_condition(document: Document) -> Summary:
 
 def first_line(summary: Summary) -> str:
     """Return the server's one-line summary of a resource or, for older servers, its name and detail."""
-    return summary.sentence or f"{title(summary.document)}: {summary.detail or summary.reason}"
+    return summary.headline or f"{title(summary.document)}: {summary.detail or summary.reason}"
 
 
 class Layout(NamedTuple):

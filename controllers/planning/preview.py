@@ -64,7 +64,7 @@ class Explanation:
     changes that would make the job schedulable, each verified by a trial placement.
     """
 
-    sentence: str
+    message: str
     nodes: tuple[tuple[str, str], ...]
     would_fit: tuple[Suggestion, ...]
     command: str | None = None
@@ -85,7 +85,7 @@ class Preview:
     job: str
     node: str | None
     tier: str | None
-    sentence: str
+    message: str
     outcome: str = "unschedulable"
     """One of runs, completed, dropped, restarts, placed, provision, scheduled, queued or unschedulable."""
     would_fit: tuple[str, ...] = ()
@@ -145,11 +145,11 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
     job_trace = trace_of(result, request, view, policy)
     if position and turn is not None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
-        return Explanation(job_trace.sentence, nodes, (), None, result.rejections, position)
+        return Explanation(job_trace.message, nodes, (), None, result.rejections, position)
     is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
     suggestions = would_fit(request, view, policy) if is_stuck else ()
     command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
-    return Explanation(job_trace.sentence, _nodes(job_trace, {}), suggestions, command, result.rejections)
+    return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, command, result.rejections)
 
 
 def _nodes(job_trace: Trace, holds: dict[str, str]) -> tuple[tuple[str, str], ...]:
@@ -194,12 +194,12 @@ def preview(
             if placed[member.key].outcome in NOT_PLACED:
                 placed[member.key] = replace(placed[member.key], would_fit=())  # these consider one member only
             else:
-                sentence = f"its gang is placed as a whole, and {misfit.job} does not fit"
-                placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.outcome)
+                message = f"its gang is placed as a whole, and {misfit.job} does not fit"
+                placed[member.key] = Preview(member.key.display_name, None, None, message, misfit.outcome)
         specs = [SiblingSpec(Ref("job", member.key.wire, bundle.project), member.spec) for member in members]
         if waiting := check_gang(reader, planned, specs, change.jobs.get(members[0].key.wire)):
             for member in members:
-                placed[member.key] = replace(placed[member.key], sentence=waiting.reason, outcome=waiting.outcome)
+                placed[member.key] = replace(placed[member.key], message=waiting.reason, outcome=waiting.outcome)
     return tuple(
         replace(
             placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))
@@ -234,8 +234,8 @@ def _preview_job(
     warnings = tuple(array_preview.spec_warnings(reader, job, spec))
     if not remaining:
         retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
-        sentence, outcome = (retry, "dropped") if failed else ("has completed", "completed")
-        return Preview(name, None, None, sentence, outcome, warnings=warnings)
+        message, outcome = (retry, "dropped") if failed else ("has completed", "completed")
+        return Preview(name, None, None, message, outcome, warnings=warnings)
     if nodes := [claim.node for claim in reader.allocations(uid=job.uid)] if job is not None else []:
         first = Preview(name, min(nodes), None, "is running its tasks", "runs")
     else:
@@ -460,10 +460,10 @@ def _scheduled(
     match result.outcome:
         case Placed(node=node, tier=tier):
             message = f"{when}; would fit on {node} now"
-            return replace(base, node=node, tier=tier, sentence=message, outcome="scheduled")
+            return replace(base, node=node, tier=tier, message=message, outcome="scheduled")
         case Provision(tier=tier):
             message = f"{when}; would need a new instance now{_too_late(schedule, pool, tier)}"
-            return replace(base, tier=tier, sentence=message, outcome="scheduled")
+            return replace(base, tier=tier, message=message, outcome="scheduled")
         case _:
             return base
 

@@ -60,7 +60,7 @@ class Trace:
     """The full trace of a plan."""
 
     outcome: OutcomeName
-    sentence: str
+    message: str
     nodes: tuple[NodeTrace, ...]
     tiers: tuple[TierTrace, ...]
 
@@ -93,7 +93,7 @@ class TierTrace:
 
 def format_trace(result: Trace) -> str:
     """Render the trace as text: the summary sentence, the nodes, and the elastic tiers."""
-    lines = [result.sentence]
+    lines = [result.message]
     checked = [node for node in result.nodes if node.verdict != "not looked at"]
     if checked:
         differing = _differing_levels(checked)

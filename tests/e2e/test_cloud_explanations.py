@@ -65,7 +65,7 @@ def test_a_rejected_termination_is_quoted_and_uncordon_is_never_suggested(fleet:
     fleet.delete(BUNDLE)
     fleet.advance(15)
     reasons = fleet.why(node)
-    assert reasons.sentence == (
+    assert reasons.headline == (
         f"{node}: aws rejected the termination of {instance}, which may still be running and incurring charges: "
         "OperationNotPermitted: protected."
     )

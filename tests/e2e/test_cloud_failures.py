@@ -108,7 +108,7 @@ def test_an_abandoned_launch_that_happened_after_all_is_terminated(stage: Cascad
 def test_a_provider_that_stays_down_gets_no_further_launch_until_it_is_back(stage: CascadeStage) -> None:
     stage.site.errors[""] = UNAVAILABLE
     stage.apply(stage.tier("one", zones=FIRST_TWO))
-    stage.run(80, lambda: "ServiceUnavailable: down" in stage.why(JOB).sentence, step=20)
+    stage.run(80, lambda: "ServiceUnavailable: down" in stage.why(JOB).headline, step=20)
     stage.run(400, step=20)
     assert len(stage.nodes()) == 1
     stage.site.errors.clear()

@@ -122,7 +122,7 @@ def test_the_trace_agrees_with_the_plan_on_every_node(source):
     ranked = [node.node for node in traced.nodes if node.verdict in ("chosen", "kept")]
     assert ranked == [entry.node for entry in result.ranked]
     assert sorted(node.node for node in traced.nodes) == [node.name for node in fleet.pool("main")]
-    assert traced.sentence == describe_plan(result)
+    assert traced.message == describe_plan(result)
 
 
 @given(sources)

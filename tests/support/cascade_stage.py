@@ -187,7 +187,7 @@ class CascadeStage:
         """Return the full output of `why` as text."""
         reasons = self.why(ref)
         rows = (row for section in reasons.sections for row in (section.title, *section.rows))
-        return "\n".join((reasons.sentence, *(r if isinstance(r, str) else "  ".join(r) for r in rows), *reasons.steps))
+        return "\n".join((reasons.headline, *(r if isinstance(r, str) else "  ".join(r) for r in rows), *reasons.steps))
 
     def _apply_effects(self) -> bool:
         busy = False

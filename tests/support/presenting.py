@@ -13,4 +13,4 @@ def summarize(document: Document, *, now: float = 0.0, tiers: Tiers = NO_TIERS) 
 
 
 def sentence(document: Document, *, now: float) -> str:
-    return presenter_of(document, now).sentence()
+    return presenter_of(document, now).headline()

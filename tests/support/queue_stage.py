@@ -94,7 +94,7 @@ class QueueStage:
 
     def why(self, name: str) -> str:
         job = self.job(name)
-        return self.fleet.why_of(job).sentence.partition(" ")[2]
+        return self.fleet.why_of(job).headline.partition(" ")[2]
 
     def plan(self, **bundles: Document) -> list[Preview]:
         """Preview new bundles in the default project, in order."""

@@ -56,25 +56,25 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     """Combine the presenter's findings with the sections common to all kinds: children, conditions, effects, events."""
     presenter = present(with_live_status(tx, resource), tx.now)
     findings = presenter.explain(tx, sources)
-    sentence, steps = findings.sentence or presenter.sentence(), findings.steps or (presenter.command("describe"),)
+    headline, steps = findings.headline or presenter.headline(), findings.steps or (presenter.command("describe"),)
     sections = (
         *findings.sections,
-        *([_conditions(resource, sentence)] if presenter.lists_conditions else ()),
+        *([_conditions(resource, headline)] if presenter.lists_conditions else ()),
         _open_effects(tx, resource.uid),
         _recent_events(tx, resource.uid),
     )
     children = tuple(present(child, tx.now).status_row() for child in resources.children(tx, resource.uid))
     details = (*presenter.details(tx), Section("children", "Children", children))
     if turn_message := bulk_apply_notice(tx, resource.ref):
-        sentence, steps = f"{turn_message}.", (f"rmctl reconcile {resource.ref}",)
+        headline, steps = f"{turn_message}.", (f"rmctl reconcile {resource.ref}",)
     if pause := pause_notice(tx):
-        sentence = sentence if sources.announces_pause else f"{sentence.rstrip('.')}. {pause}"
+        headline = headline if sources.announces_pause else f"{headline.rstrip('.')}. {pause}"
         steps = (RESUME, *steps)
     facts = tuple(presenter.facts())
     labels = {fact.label for fact in facts}
     return Report(
         resource.ref,
-        sentence,
+        headline,
         facts,
         more_facts=tuple(fact for fact in presenter.more_facts() if fact.label not in labels),
         details=tuple(section for section in details if section.rows),
@@ -84,14 +84,14 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     )
 
 
-def _conditions(resource: Resource[Any, Any], sentence: str) -> Section:
+def _conditions(resource: Resource[Any, Any], headline: str) -> Section:
     """List the conditions, omitting Ready=True, Moving (which is shown separately), and any quoted in the summary."""
     rows = tuple(
         (condition.type, condition.status, condition.reason, shortened(condition.message))
         for condition in resource.status.conditions
         if condition.type != "Moving"
         and (condition.type != "Ready" or condition.status != "True")
-        and (not condition.message or on_one_line(condition.message) not in sentence)
+        and (not condition.message or on_one_line(condition.message) not in headline)
     )
     return Section("conditions", "Conditions", rows)
 
@@ -124,7 +124,7 @@ def report_document(report: Report) -> Document:
         "kind": "Why",
         "apiVersion": "rmctl/v1",
         "for": str(report.ref),
-        "sentence": report.sentence,
+        "sentence": report.headline,
         "sections": [_section_document(section) for section in report.sections],
         "next": list(report.steps),
         "facts": [fact.document for fact in report.facts],

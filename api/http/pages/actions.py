@@ -55,7 +55,7 @@ class Field(NamedTuple):
 class Confirmation(NamedTuple):
     """A confirmation prompt, based on a dry run. `rows` lists the affected resources and what will happen to each."""
 
-    sentence: str
+    message: str
     rows: tuple[tuple[str, str], ...] = ()
     warnings: tuple[str, ...] = ()
     fields: tuple[Field, ...] = ()
@@ -157,10 +157,10 @@ async def _restart(request: Request, target: Target, _form: Form) -> str:
 async def _confirm_stop(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"active": False}}, dry_run=True)
     if target.field("spec", "tasks"):
-        sentence = "The array will start no more tasks until you start it. Its running tasks will finish."
-        return Confirmation(sentence, (), warnings, (Field("now", "Stop and requeue the running tasks", "tick"),))
-    sentence = "The job will not restart until you start it. Its current process keeps running until it exits."
-    return Confirmation(sentence, (), warnings, (Field("now", "Also stop the process now", "tick"),))
+        message = "The array will start no more tasks until you start it. Its running tasks will finish."
+        return Confirmation(message, (), warnings, (Field("now", "Stop and requeue the running tasks", "tick"),))
+    message = "The job will not restart until you start it. Its current process keeps running until it exits."
+    return Confirmation(message, (), warnings, (Field("now", "Also stop the process now", "tick"),))
 
 
 async def _stop(request: Request, target: Target, form: Form) -> str:
@@ -196,8 +196,8 @@ async def _start(request: Request, target: Target, _form: Form) -> str:
 
 async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
-    sentence = f"The node will stop accepting jobs. {counted(len(target.jobs), 'job', 'jobs')} will stay on it."
-    return Confirmation(sentence, (), warnings, (Field("reason", "Reason (visible to others)"),))
+    message = f"The node will stop accepting jobs. {counted(len(target.jobs), 'job', 'jobs')} will stay on it."
+    return Confirmation(message, (), warnings, (Field("reason", "Reason (visible to others)"),))
 
 
 async def _cordon(request: Request, target: Target, form: Form) -> str:
@@ -220,16 +220,16 @@ async def _confirm_drain(request: Request, target: Target) -> Confirmation:
     response = await call(request, "POST", f"{ROOT}/nodes/drain", {"nodes": [target.name]}, query=DRY_RUN)
     jobs = response.body["jobs"]
     unschedulable = sum(not job.get("fits") for job in jobs)
-    sentence = f"The node will be cordoned, and {counted(len(jobs), 'job', 'jobs')} will move to other nodes."
+    message = f"The node will be cordoned, and {counted(len(jobs), 'job', 'jobs')} will move to other nodes."
     if unschedulable:
-        sentence += f" {counted(unschedulable, 'job', 'jobs')} cannot be scheduled elsewhere yet and will wait here."
+        message += f" {counted(unschedulable, 'job', 'jobs')} cannot be scheduled elsewhere yet and will wait here."
     if target.field("spec", "provider") not in (None, "agent"):
-        sentence += " The instance will be terminated once it is empty."
+        message += " The instance will be terminated once it is empty."
     fields = (
         Field("reason", "Reason (visible to others)"),
         Field("timeout", "Timeout", "30 minutes,1 hour,4 hours"),
     )
-    return Confirmation(sentence, tuple(map(_drain_row, jobs[:MAX_LISTED])), response.warnings, fields)
+    return Confirmation(message, tuple(map(_drain_row, jobs[:MAX_LISTED])), response.warnings, fields)
 
 
 def _drain_row(job: Document) -> tuple[str, str]:
@@ -257,8 +257,8 @@ async def _drain(request: Request, target: Target, form: Form) -> str:
 
 async def _confirm_pause(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _pause_patch("x"), dry_run=True)
-    sentence = "Reconciliation stops until you resume it. Jobs keep running, but are not restarted if they exit."
-    return Confirmation(sentence, (), warnings, (Field("reason", "Reason (visible to others)", required=True),))
+    message = "Reconciliation stops until you resume it. Jobs keep running, but are not restarted if they exit."
+    return Confirmation(message, (), warnings, (Field("reason", "Reason (visible to others)", required=True),))
 
 
 def _pause_patch(reason: str | None) -> Document:
@@ -294,10 +294,10 @@ async def _reconcile(request: Request, target: Target, _form: Form) -> str:
 async def _confirm_delete(request: Request, target: Target) -> Confirmation:
     response = await call(request, "DELETE", target.path, query=DRY_RUN)
     jobs = len(target.jobs)
-    sentence = f"{counted(jobs, 'job', 'jobs')} will also be deleted." if jobs else "Nothing else will be deleted."
+    message = f"{counted(jobs, 'job', 'jobs')} will also be deleted." if jobs else "Nothing else will be deleted."
     name = Field("name", f"Type {target.name} to confirm", required=True)
     return Confirmation(
-        sentence,
+        message,
         _job_rows(target.jobs, "will be deleted"),
         response.warnings,
         (name,) if jobs >= CONFIRM_BY_NAME_MIN_JOBS else (),
@@ -315,12 +315,12 @@ async def _delete(request: Request, target: Target, form: Form) -> str:
 
 async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
     warnings = await _create_migration(request, target, {}, DRY_RUN)
-    sentence = f"The job will move off {target.field('status', 'node')} if another node has enough capacity."
+    message = f"The job will move off {target.field('status', 'node')} if another node has enough capacity."
     fields = (
         Field("node", "Target node (leave empty for the best fit)"),
         Field("reason", "Reason (visible to others)"),
     )
-    return Confirmation(sentence, (), warnings, fields)
+    return Confirmation(message, (), warnings, fields)
 
 
 async def _migrate(request: Request, target: Target, form: Form) -> str:
@@ -339,8 +339,8 @@ async def _create_migration(request: Request, target: Target, form: Form, query:
 
 
 async def _confirm_abort(_request: Request, target: Target) -> Confirmation:
-    sentence = f"The migration will be aborted, and job/{target.field('spec', 'job')} will stay on its node."
-    return Confirmation(sentence, fields=(Field("reason", "Reason (visible to others)", required=True),))
+    message = f"The migration will be aborted, and job/{target.field('spec', 'job')} will stay on its node."
+    return Confirmation(message, fields=(Field("reason", "Reason (visible to others)", required=True),))
 
 
 async def _abort(request: Request, target: Target, form: Form) -> str:

@@ -98,7 +98,7 @@ def cost(tx: Tx, lines: StatusSnapshot) -> Cost:
         (share for share in shares if share.account.project == IDLE), key=lambda share: -(share.per_hour or 0.0)
     )
     return Cost(
-        _sentence(total, unpriced),
+        _headline(total, unpriced),
         total,
         unpriced,
         _limits(tx, charges),
@@ -110,7 +110,7 @@ def cost(tx: Tx, lines: StatusSnapshot) -> Cost:
     )
 
 
-def _sentence(total: CostTotal, unpriced: int) -> str:
+def _headline(total: CostTotal, unpriced: int) -> str:
     if not total.machines:
         return "No cloud instances are running."
     machines = counted(total.machines, "cloud instance costs", "cloud instances cost")

@@ -160,7 +160,7 @@ def detail(
         of=resource.ref.kind,
         plural=stored_kind(resource.ref.kind).plural,
         command=scoped(presenter.command("why"), resource.project),
-        sentence=report.sentence,
+        sentence=report.headline,
         since=ready.last_transition_time if ready is not None and ready.reason == line.reason else 0.0,
         line=line,
         closed_reasons=presenter.closed_reasons(),

@@ -116,7 +116,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
         (node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name)
     )
     return Fleet(
-        _sentence(nodes),
+        _headline(nodes),
         shown,
         tuple(_with_blocks(tx, row) for row in read_rows(tx, needing_attention[:MAX_ATTENTION_NODES])),
         max(0, len(needing_attention) - MAX_ATTENTION_NODES),
@@ -136,7 +136,7 @@ def _with_blocks(tx: Tx, row: Row) -> Row:
     return Row(row.entry._replace(reason="Unschedulable"), row.line._replace(since=since), "unsure")
 
 
-def _sentence(nodes: Sequence[StatusEntry]) -> str:
+def _headline(nodes: Sequence[StatusEntry]) -> str:
     if not nodes:
         return "There are no nodes yet."
     connected = sum(node.ready == "True" for node in nodes)

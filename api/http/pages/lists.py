@@ -132,7 +132,7 @@ def list_page(
     return ListPage(
         kind.name,
         kind.plural,
-        _sentence(kind, len(all_lines), sum(line.kind == kind.name for line in lines.problems(now))),
+        _headline(kind, len(all_lines), sum(line.kind == kind.name for line in lines.problems(now))),
         params.query,
         params.state,
         params.project,
@@ -200,7 +200,7 @@ def _invalid_cursor() -> Exception:
     return bad_request("after: invalid pagination cursor")
 
 
-def _sentence(kind: Kind, total: int, problems: int) -> str:
+def _headline(kind: Kind, total: int, problems: int) -> str:
     if not total:
         return f"There are no {kind.plural} yet."
     if problems:

@@ -107,7 +107,7 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     return Log(
         job_display_name(ref.name),
         f"{page}{_query(project)}",
-        presenter.sentence(),
+        presenter.headline(),
         presenter.ready.reason,
         () if task_query else job.attempts,
         attempt,

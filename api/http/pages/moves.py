@@ -83,10 +83,10 @@ def moves(tx: Tx, lines: StatusSnapshot) -> Moves:
     """Build the moves page across all projects, reading only the resources that it displays."""
     drains, interruptions, migrations = (_unfinished(lines, kind) for kind in ("drain", "interruption", "migration"))
     open_drains = [_drain_row(tx, drain) for drain in _read(tx, drains)]
-    sentence, step = _headline(open_drains, len(interruptions), len(migrations))
+    headline, step = _headline(open_drains, len(interruptions), len(migrations))
     finished = [*_finished(lines, "drain"), *_finished(lines, "interruption")]
     return Moves(
-        sentence,
+        headline,
         pause_notice(tx),
         step,
         tuple(open_drains),

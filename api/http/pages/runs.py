@@ -68,12 +68,12 @@ def runs(tx: Tx, projects: frozenset[str] | None = None) -> Runs:
     waiting = sum(run.state == "waiting" for run in records)
     active = sum(run.state in ACTIVE for run in records)
     if waiting:
-        sentence = f"{counted(waiting, 'run is', 'runs are')} waiting for user input."
+        headline = f"{counted(waiting, 'run is', 'runs are')} waiting for user input."
     elif active:
-        sentence = f"{counted(active, 'run is', 'runs are')} in progress."
+        headline = f"{counted(active, 'run is', 'runs are')} in progress."
     else:
-        sentence = "No runs are in progress." if records else "There are no runs yet."
-    return Runs(sentence, tuple(_run(tx, run) for run in records), more)
+        headline = "No runs are in progress." if records else "There are no runs yet."
+    return Runs(headline, tuple(_run(tx, run) for run in records), more)
 
 
 def _run(tx: Tx, run: RunRecord) -> Run:

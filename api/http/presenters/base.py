@@ -63,12 +63,12 @@ class Sources(NamedTuple):
 class Findings(NamedTuple):
     """The kind-specific part of the `why` report.
 
-    If `steps` is empty, the report suggests `describe`. A non-empty `sentence` overrides the default summary.
+    If `steps` is empty, the report suggests `describe`. A non-empty `headline` overrides the default summary.
     """
 
     sections: Sequence[Section]
     steps: tuple[str, ...] = ()
-    sentence: str = ""
+    headline: str = ""
 
 
 class Presenter(Generic[R]):
@@ -159,7 +159,7 @@ class Presenter(Generic[R]):
         age = format_duration(self.now - int(deleted_at))
         return Summary(status, reason, where, f"{message or deletion.DELETING_PREFIX}; for {age}{holder}")
 
-    def sentence(self) -> str:
+    def headline(self) -> str:
         """Return the summary sentence that opens `describe`, `why` and the web page."""
         status, reason, message = self.ready
         if self.resource.deletion_timestamp is not None:

@@ -69,11 +69,11 @@ class JobPresenter(Presenter[Job]):
             return ""
         return f"{self.ready.message.rstrip('.') or 'is running'}, ready for {format_duration(self.now - ready_at)}."
 
-    def sentence(self) -> str:
-        sentence = super().sentence()
+    def headline(self) -> str:
+        headline = super().headline()
         if self.resource.deleting or not self.runs_stopped:
-            return sentence
-        return f"{sentence.rstrip('.')}. After `rmctl stop`, it {self._no_restart}."
+            return headline
+        return f"{headline.rstrip('.')}. After `rmctl stop`, it {self._no_restart}."
 
     def status_row(self) -> tuple[str, str, str, str]:
         name, status, reason, message = super().status_row()
@@ -185,8 +185,8 @@ class JobPresenter(Presenter[Job]):
                 return self.ready.message
 
     def _plan_sections(self, plan: Explanation) -> Iterator[Section]:
-        if not plan.position and plan.sentence.rstrip(".") not in self.sentence():
-            yield Section("planned", "Current placement result", (plan.sentence,))
+        if not plan.position and plan.message.rstrip(".") not in self.headline():
+            yield Section("planned", "Current placement result", (plan.message,))
         yield Section("refused-nodes", "Why each node was rejected", tuple(plan.nodes))
         if _stored_reason(self.resource) not in NON_CAPACITY_REASONS:
             rows = (Advice(f"{n}. {text}", command or "") for n, (text, command) in enumerate(plan.would_fit, 1))

@@ -76,7 +76,7 @@ class Report(NamedTuple):
     """Everything that is displayed about one resource."""
 
     ref: Ref
-    sentence: str
+    headline: str
     facts: tuple[Fact, ...]
     more_facts: tuple[Fact, ...]
     """Additional facts that only the web page shows."""

@@ -118,14 +118,14 @@ def _unplaceable_document(owner: Ref, preview: Preview) -> Document:
     key = job_key(preview.job)
     if key is not None:
         document |= {"job": key.display_name, "replicaIndex": ROLES.index(key.role), "jobName": key.job}
-    return {**document, "reason": preview.sentence}
+    return {**document, "reason": preview.message}
 
 
 def _warnings(preview: Preview) -> Iterator[str]:
     """Yield the reasons a job would wait or be disrupted. These are only warnings: the bundle can still be applied."""
     name = preview.job if preview.job.startswith("job/") else display_ref("job", preview.job)
     if preview.outcome == "unschedulable":
-        yield f"{name} would be unschedulable: {preview.sentence}"
+        yield f"{name} would be unschedulable: {preview.message}"
     for warning in preview.warnings:
         yield f"{name} {warning}"
     for capability in preview.missing:
@@ -138,7 +138,7 @@ def _preview_document(preview: Preview) -> Document:
         "answer": preview.outcome,
         "node": preview.node,
         "tier": preview.tier,
-        "sentence": preview.sentence,
+        "sentence": preview.message,
     }
     if preview.times:
         document["runTimes"] = [rfc3339(at) for at in preview.times]

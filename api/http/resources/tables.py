@@ -67,7 +67,7 @@ def single_row_table(
     if "name" not in document["metadata"]:
         return table([], now=now, metadata=metadata)
     presenter = presenter_of(document, now)
-    row = {**_row(document, presenter, include, tiers), "sentence": presenter.sentence()}
+    row = {**_row(document, presenter, include, tiers), "sentence": presenter.headline()}
     if facts:
         row["facts"] = [fact.document for fact in presenter.facts()]
     return {**table([], now=now, metadata=metadata), "rows": [row]}

@@ -275,13 +275,13 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
             notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
             rejection = _pin_rejection(request, fleet, policy)
             problem = _describe_pin(builder, request, rejection) or _lacks_engines(builder, fleet, policy)
-            sentence = str(payload["sentence"])
+            message = str(payload["sentence"])
             if assignment.plan.nodes and _never_fits(builder, pool):
-                sentence = messages.with_never_fits(sentence)
+                message = messages.with_never_fits(message)
             failure = _Failure(
                 result.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
-                problem or f"{sentence}{notes}{launch_blocked_clause(request, fleet, policy)}",
+                problem or f"{message}{notes}{launch_blocked_clause(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
                 rejection,
                 result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),

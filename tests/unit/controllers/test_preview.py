@@ -90,7 +90,7 @@ def test_explain_uses_the_same_request_as_the_reconcile(store: Store) -> None:
         assert isinstance(job, Job)
         explanation = explain(tx, job, fleet, 0.0)
     assert explanation is not None
-    assert explanation.sentence == "no node fits: 1 node is cordoned"
+    assert explanation.message == "no node fits: 1 node is cordoned"
     assert explanation.command == "rmctl node join a-1 --capacity 1 --pool local"
 
 
@@ -228,11 +228,11 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
         (None, "unschedulable"),
         ("a", "placed"),
     ]
-    assert (placements[0].times, placements[0].sentence) == (
+    assert (placements[0].times, placements[0].message) == (
         tuple(times),
         f"runs at {format_local_times(times, 'UTC')}; would fit on a now",
     )
-    assert "would not fit now: no node fits" in placements[1].sentence
+    assert "would not fit now: no node fits" in placements[1].message
 
 
 def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store) -> None:
@@ -250,7 +250,7 @@ def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store)
         assert isinstance(bundle, Bundle)
         (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     warning = "would need a new instance now; launching may take 10m, but startWithinSeconds is 60"
-    assert (placement.outcome, placement.sentence.partition("; ")[2]) == ("scheduled", warning)
+    assert (placement.outcome, placement.message.partition("; ")[2]) == ("scheduled", warning)
 
 
 def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:

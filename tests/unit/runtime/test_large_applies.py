@@ -56,9 +56,9 @@ def test_an_explicitly_enqueued_bundle_skips_the_backlog(server):
 def test_a_waiting_bundle_reports_the_reason_and_a_remedy(server):
     with server.store.read() as tx:
         first, last = (build_report(tx, resources.get(tx, Ref("bundle", name, "default"))) for name in ("b0", "b191"))
-    assert last.sentence == "bundle/b191 is queued in a large apply, with 160 bundles still to start."
+    assert last.headline == "bundle/b191 is queued in a large apply, with 160 bundles still to start."
     assert last.steps == ("rmctl reconcile bundle/b191",)
-    assert "large apply" not in first.sentence
+    assert "large apply" not in first.headline
 
 
 @pytest.mark.parametrize(("bundle", "hint"), [("b191", "rmctl reconcile bundle/b191"), ("b0", ""), ("other", "")])

@@ -312,7 +312,7 @@ def test_short_jobs_fill_the_gap_before_a_nomination(pool, fleet):
         stage.submit(name, gpus, seconds=seconds, node="n1")
     assert stage.states(*jobs) == ["Queued", "Queued", "n1", "n1"]
     assert [job.node or job.outcome for job in planned] == ["queued", "queued", "n1", "n1"]
-    assert [job.sentence for job in planned[:2]] == [ready(stage.job(name))[1][11:] for name in ("long", "endless")]
+    assert [job.message for job in planned[:2]] == [ready(stage.job(name))[1][11:] for name in ("long", "endless")]
     with fleet.store.read() as tx:
         assert replay(tx, int(stage.job("short").status.decision), fleet.manager.fleet).equal
     stage.finish("short")
@@ -325,7 +325,7 @@ def test_a_plan_accounts_for_the_nominations_that_it_would_add(pool):
     stage.submit("running", 2)
     planned = stage.plan(large=a_gpu_bundle(4), small=a_gpu_bundle(1), never=a_gpu_bundle(5))
     assert [job.outcome for job in planned] == ["queued", "queued", "unschedulable"]
-    assert planned[0].sentence == "4 gpu on n1 are held for it"
+    assert planned[0].message == "4 gpu on n1 are held for it"
 
 
 @pytest.mark.parametrize(("queue", "state"), [({}, "Queued"), (BACKFILL, "n2")])
@@ -491,7 +491,7 @@ def test_a_gang_is_one_entry_with_one_nomination_for_all_its_members(pool, fleet
         stage.submit(name, gpus, gang=True, count=size)
     assert [job.outcome for job in planned] == ["queued"] * 2 + ["unschedulable"] * 11
     assert (stage.states(*gangs), sorted(stage.held("pair"))) == (["Queued", "NoFit", "NoFit"], ["n1", "n3"])
-    assert ready(stage.job("pair"))[1] == f"is queued: {planned[0].sentence}"
+    assert ready(stage.job("pair"))[1] == f"is queued: {planned[0].message}"
     assert [name for name in problems(fleet)[0] if name.startswith("pair")] == []
     assert "pair" not in problems(fleet)[1]
     stage.submit("other/small", 4)
@@ -548,7 +548,7 @@ def test_a_job_that_never_fits_says_so_while_the_pool_is_busy(pool):
     for name, gpus in (("running", 4), ("queued", 4), ("blue/never", 5)):
         stage.submit(name, gpus)
     never = "it would not fit even if the pool were empty"
-    assert [never in stage.fleet.why_of(stage.job(name)).sentence for name in ("queued", "blue/never")] == [False, True]
+    assert [never in stage.fleet.why_of(stage.job(name)).headline for name in ("queued", "blue/never")] == [False, True]
 
 
 def test_why_of_a_pool_suggests_a_command_in_the_pending_jobs_project(pool, fleet):

@@ -139,7 +139,7 @@ def test_a_failed_migration_shows_the_new_instances_last_output(moved: Migration
     moved.store.write(write)
     moved.move("pending", "aborted", outcome="aborted", reason="the new instance ended", target_key="primary@3f9c1e2a")
     report = moved.why(MIGRATION)
-    assert report.sentence.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
+    assert report.headline.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
     assert sections(report)["Last output from attempt 2"] == ("no licence",)
     assert report.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
 
@@ -152,5 +152,5 @@ def test_a_job_that_blocks_a_drain_reports_the_reason(moved: MigrationHarness) -
         ("drain/node-a", "stuck", "no node fits"),
     )
     report = moved.why(DRAIN)
-    assert report.sentence.startswith("drain/node-a waits, until noon")
+    assert report.headline.startswith("drain/node-a waits, until noon")
     assert report.steps == ("rmctl drain node-a --force --reason TEXT", "rmctl uncordon node-a")
