@@ -115,7 +115,7 @@ class Absorb:
         preemption.absorb(tx, owner.uid, self.allocations)
 
 
-Claiming = Reserve | Release | Preempt | Absorb
+LedgerChange = Reserve | Release | Preempt | Absorb
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ class Builder(Generic[S]):
     status: S
     finalizers: tuple[str, ...] | None = None
     changes: tuple[Change, ...] = ()
-    claims: tuple[Change, ...] = ()
+    ledger_changes: tuple[Change, ...] = ()
     guards: tuple[Change, ...] = ()
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
@@ -48,7 +48,7 @@ class Builder(Generic[S]):
         self,
         *,
         changes: Iterable[Change] = (),
-        claims: Iterable[Change] = (),
+        ledger_changes: Iterable[Change] = (),
         guards: Iterable[Change] = (),
         effects: Iterable[Effect] = (),
         cancel: Iterable[str] = (),
@@ -58,7 +58,7 @@ class Builder(Generic[S]):
         return changed(
             self,
             changes=(*self.changes, *changes),
-            claims=(*self.claims, *claims),
+            ledger_changes=(*self.ledger_changes, *ledger_changes),
             guards=(*self.guards, *guards),
             effects=(*self.effects, *effects),
             cancel=(*self.cancel, *cancel),
@@ -71,7 +71,7 @@ class Builder(Generic[S]):
             self.status,
             finalizers=self.finalizers,
             changes=self.changes,
-            claims=self.claims,
+            ledger_changes=self.ledger_changes,
             guards=self.guards,
             effects=self.effects,
             cancel=self.cancel,

@@ -46,7 +46,7 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
 
     If the resource has changed, `commit` turns any error here into a Conflict.
     """
-    for change in (*decision.changes, *decision.claims, *decision.guards):
+    for change in (*decision.changes, *decision.ledger_changes, *decision.guards):
         change.apply(tx, resource)
     for key in decision.cancel:
         effects.withdraw(tx, resource.uid, key)

@@ -109,10 +109,10 @@ class Decision:
     texts: Mapping[str, str] = field(default_factory=dict)
     """The file contents that the children's specs refer to, keyed by digest."""
     changes: tuple[Change, ...] = ()
-    claims: tuple[Change, ...] = ()
+    ledger_changes: tuple[Change, ...] = ()
     """Changes to the capacity ledger. They are applied after `changes`, and may use capacity that those add."""
     guards: tuple[Change, ...] = ()
-    """Checked after the claims."""
+    """Checked after `ledger_changes`."""
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
     """The keys of this resource's effects to cancel. The commit rejects an effect that was never attempted. An effect

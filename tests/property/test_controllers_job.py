@@ -75,7 +75,7 @@ class World(JobStage):
         ceiling = status.restarts.ceiling
         assert ceiling is None or len(status.restarts.at) <= ceiling
         assert all(later - earlier >= 5 for earlier, later in pairwise(status.restarts.at)), "restarts too close"
-        assert not (status.terminal and any(isinstance(claim, Reserve) for claim in decision.claims))
+        assert not (status.terminal and any(isinstance(claim, Reserve) for claim in decision.ledger_changes))
         ready = self.condition("Ready")
         assert ready is not None
         assert ready.reason
@@ -90,12 +90,14 @@ class World(JobStage):
             self.now += later
             again = self.decide()
             self.now -= later
-            assert (again.claims, again.effects, again.cancel, again.events) == ((), (), (), ()), "missed requeue"
+            assert (again.ledger_changes, again.effects, again.cancel, again.events) == ((), (), (), ()), (
+                "missed requeue"
+            )
             assert again.requeue_after is None
 
     def _check_claims(self, before: Any, decision: Decision) -> None:
         """Capacity is released only after an exit or node loss. A start requires that no reachable instance runs."""
-        for claim in decision.claims:
+        for claim in decision.ledger_changes:
             match claim:
                 case Release(allocation_id=allocation):
                     held = next(a for a in before.allocations if a.id == allocation)
@@ -108,7 +110,7 @@ class World(JobStage):
     def check_converges(self) -> None:
         if not self.gone:
             decision = self.settle()
-            assert (decision.effects, decision.claims) == ((), ())
+            assert (decision.effects, decision.ledger_changes) == ((), ())
 
     # Events
 

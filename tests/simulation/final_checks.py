@@ -244,7 +244,7 @@ def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
 
 def _would_change(tx: Tx, resource: AnyResource, decision: Decision) -> bool:
     new = [e for e in decision.effects if effects.find(tx, resource.uid, e.key) is None]
-    changes = new or decision.claims or decision.children or blocks_of(decision)
+    changes = new or decision.ledger_changes or decision.children or blocks_of(decision)
     if isinstance(decision.status, Unchanged):
         return bool(changes)
     ready = None if decision.status is None else conditions.find(decision.status.conditions, "Ready")

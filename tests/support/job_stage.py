@@ -244,7 +244,7 @@ class JobStage:
     def commit(self, decision: Decision) -> None:
         status = decision.status
         assert isinstance(status, JobStatus)
-        for claim in decision.claims:
+        for claim in decision.ledger_changes:
             match claim:
                 case Release(allocation_id=allocation):
                     self.allocations.pop(allocation, None)

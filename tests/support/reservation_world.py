@@ -49,7 +49,7 @@ class ClaimReleaser:
         return None
 
     def decide(self, resource: Pool, view: None, facts: Facts) -> Decision:
-        return Decision(resource.status, claims=tuple(map(Release, self.stopped)))
+        return Decision(resource.status, ledger_changes=tuple(map(Release, self.stopped)))
 
 
 class ReservationWorld:

@@ -72,7 +72,7 @@ def main(database: Path, placer: str, name: str) -> tuple[int, int]:
             if not isinstance(result, Placed):
                 break
             try:
-                store.write(lambda tx: [ledger.reserve(tx, c.allocation, c.labels) for c in result.claims])  # noqa: B023
+                store.write(lambda tx: [ledger.reserve(tx, c.allocation, c.labels) for c in result.ledger_changes])  # noqa: B023
             except InsufficientCapacity as shortage:
                 excluded[shortage.node] = shortage.reason
                 lost += 1

@@ -168,7 +168,7 @@ def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     keep = builder.protected_instances
     ended = _with_ended_claims(builder).ended_claims
-    return builder.adding(claims=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
+    return builder.adding(ledger_changes=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
 
 
 def _with_ended_claims(builder: DecisionBuilder) -> DecisionBuilder:

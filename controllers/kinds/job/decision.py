@@ -91,7 +91,7 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def reserved(self) -> tuple[Allocation, ...]:
         """The allocations made by this reconcile."""
-        return tuple(claim.allocation for claim in self.claims if isinstance(claim, Reserve))
+        return tuple(change.allocation for change in self.ledger_changes if isinstance(change, Reserve))
 
     @property
     def launches_node(self) -> bool:
@@ -111,7 +111,7 @@ class DecisionBuilder(Builder[JobStatus]):
     def releasing_claims(self) -> DecisionBuilder:
         """Release the claims of instances that have ended."""
         released = tuple(Release(claim.id) for claim in self.ended_claims)
-        return changed(self, claims=self.claims + released, ended_claims=())
+        return changed(self, ledger_changes=self.ledger_changes + released, ended_claims=())
 
     def report(
         self,

@@ -79,7 +79,7 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     retained = [claim for claim in builder.ended_claims if not refused and claim.node not in unusable_nodes]
     released = tuple(Release(claim.id) for claim in builder.ended_claims if claim not in retained)
     node = retained[0].node if retained else None
-    waiting = builder.adding(claims=released).without_instance()
+    waiting = builder.adding(ledger_changes=released).without_instance()
     looping = builder.status.consecutive_failures > 1
     reason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     state, cause = messages.waiting_for_start(builder.job, builder.status)

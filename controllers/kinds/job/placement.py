@@ -170,7 +170,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
         observed_generation=pending.observed_generation,
     )
     events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
-    return changed(unplaced, status=waiting.status, claims=builder.claims, events=events)
+    return changed(unplaced, status=waiting.status, ledger_changes=builder.ledger_changes, events=events)
 
 
 def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder:
@@ -471,7 +471,9 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
     claim, event = claim_for(builder, placement, str(instance)), placement_event(placement, payload)
     placed = with_placement(builder.releasing_claims(), claim, placement.tier, reservation_of(placement))
-    placed = placed.adding(claims=(Reserve(claim, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder))
+    placed = placed.adding(
+        ledger_changes=(Reserve(claim, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder)
+    )
     return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
 

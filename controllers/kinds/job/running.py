@@ -99,7 +99,7 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
 
 
 def _release(builder: DecisionBuilder, claim: Allocation, cause: str, retry_at: float) -> DecisionBuilder:
-    released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
+    released = builder.with_status(attempt=builder.status.next_attempt).adding(ledger_changes=(Release(claim.id),))
     return released.report(_starting(f"is releasing its capacity on {claim.node}: {cause}"), next_reconcile=retry_at)
 
 

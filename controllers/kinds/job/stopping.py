@@ -220,7 +220,7 @@ def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float
     """Return the Unix time at which to retry a rejected stop, or to treat an unreported start as missing."""
     view = builder.view
     due: list[float | None] = []
-    released = {claim.allocation_id for claim in builder.claims if isinstance(claim, Release)}
+    released = {change.allocation_id for change in builder.ledger_changes if isinstance(change, Release)}
     claimed = {claim.instance for claim in view.allocations if claim.id not in released}
     for instance, node in live:
         state = builder.states.get(instance)

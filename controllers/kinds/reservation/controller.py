@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, Claiming, Preempt, Release
+from rmctl.controllers.fleet.changes import Absorb, AwaitOffer, LedgerChange, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings, preemption, queueing
 from rmctl.controllers.kinds.reservation.placers import (
@@ -131,14 +131,14 @@ class ReservationController:
         status = resource.status
         if resource.deleting:
             released = status.model_copy(update={"phase": "released", "allocations": (), "victims": ()})
-            return Decision(released, finalizers=(), claims=_release(view.allocations))
+            return Decision(released, finalizers=(), ledger_changes=_release(view.allocations))
         current = status.booked_generation == resource.generation or _match_spec(resource, view.allocations)
         current = current and bookings.has_full_duration(resource, view.allocations)
         if view.allocations and _has_ended(view.allocations, now):
             if current:
                 return _expire(resource, view, ENDED)
             decision = self._decide(resource, replace(view, allocations=()), facts)
-            return replace(decision, claims=(*_release(view.allocations), *decision.claims))
+            return replace(decision, ledger_changes=(*_release(view.allocations), *decision.ledger_changes))
         if view.allocations and current and not bookings.is_damaged(view.allocations, view.fleet, view.lost):
             moved = _leave_drained_nodes(resource, view, facts, now)
             return moved or _report_booking(resource, view, view.allocations, now)
@@ -208,7 +208,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
             waiting = _wait(resource, view, now, "NoFit", bookings.unschedulable_message(reason, policy), victims)
-            return replace(waiting, claims=outcome.claims, enqueue=(*outcome.wake, *waiting.enqueue))
+            return replace(waiting, ledger_changes=outcome.ledger_changes, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, view, allocations, now))
 
@@ -246,8 +246,8 @@ def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Seq
     nodes = _nodes(placed.allocations)
     message = f"booked on {nodes}" + (f"; preempting {format_names(victims)}" if victims else "")
     event = Event("PlacementDecision", message, payload={"outcome": "placed", "nodes": nodes})
-    claims: tuple[Claiming, ...] = (*_release(view.allocations), *placed.claims)
-    return replace(booking, claims=claims, events=(event,), enqueue=(*placed.wake, *booking.enqueue))
+    ledger_changes: tuple[LedgerChange, ...] = (*_release(view.allocations), *placed.ledger_changes)
+    return replace(booking, ledger_changes=ledger_changes, events=(event,), enqueue=(*placed.wake, *booking.enqueue))
 
 
 def _take_over(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
@@ -267,7 +267,7 @@ def _take_over(resource: Reservation, view: ReservationView, preemption_plan: Pr
     booking = _book(view, preemption_plan.placed, waiting or _report_booking(resource, view, allocations, now), names)
     preempted = tuple(Preempt(victim.ref, at) for victim in preemption_plan.victims)
     absorbed = (Absorb(preemption_plan.leaving),) if preemption_plan.leaving else ()
-    return replace(booking, claims=(*preempted, *absorbed, *booking.claims))
+    return replace(booking, ledger_changes=(*preempted, *absorbed, *booking.ledger_changes))
 
 
 def _report_stopping(
@@ -484,7 +484,7 @@ def _expire(resource: Reservation, view: ReservationView, message: str, *, booke
         booked_generation=resource.generation,
     )
     finalizers = tuple(name for name in resource.finalizers if name != RESERVATION_FINALIZER)
-    return Decision(status, finalizers=finalizers, claims=_release(view.allocations))
+    return Decision(status, finalizers=finalizers, ledger_changes=_release(view.allocations))
 
 
 def _status(resource: Reservation, *conditions: Condition, **fields: Any) -> ReservationStatus:

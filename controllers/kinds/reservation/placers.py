@@ -45,7 +45,7 @@ class Placed:
     """
 
     allocations: tuple[Allocation, ...]
-    claims: tuple[Reserve, ...]
+    ledger_changes: tuple[Reserve, ...]
     wake: tuple[Ref, ...] = ()
 
 
@@ -54,7 +54,7 @@ class Pending:
     """A failed placement. `claims` are for other reservations that were placed in the same batch."""
 
     reason: str
-    claims: tuple[Reserve, ...] = ()
+    ledger_changes: tuple[Reserve, ...] = ()
     wake: tuple[Ref, ...] = ()
 
 
@@ -125,7 +125,7 @@ class PoolLease:
         batch = [*others[:position], reservation, *others[position:]][: context.scheduling.max_batch]
         fleet = context.fleet.copy()
         own: Outcome = Pending("not planned yet")
-        claims: list[Reserve] = []
+        ledger_changes: list[Reserve] = []
         wake: list[Ref] = []
         for queued in batch:
             outcome = Inline().place(
@@ -134,16 +134,16 @@ class PoolLease:
             if queued.uid == reservation.uid:
                 own = outcome
             if isinstance(outcome, Placed):
-                claims.extend(outcome.claims)
+                ledger_changes.extend(outcome.ledger_changes)
                 for allocation in outcome.allocations:
                     fleet.put_claim(claim_of(allocation))
                 if queued.uid != reservation.uid:
                     wake.append(queued.ref)
-        if claims:  # there may be capacity left: enqueue the first reservation of the next batch
+        if ledger_changes:  # there may be capacity left: enqueue the first reservation of the next batch
             wake += [queued.ref for queued in others if queued not in batch][:1]
         if isinstance(own, Placed):
-            return Placed(own.allocations, tuple(claims), tuple(wake))
-        return Pending(own.reason, tuple(claims), tuple(wake))
+            return Placed(own.allocations, tuple(ledger_changes), tuple(wake))
+        return Pending(own.reason, tuple(ledger_changes), tuple(wake))
 
 
 PLACERS: dict[str, Placer] = {placer.id: placer for placer in (Inline(), PoolLease())}

@@ -23,10 +23,10 @@ def stage(**spec: object) -> JobStage:
 def test_allocation_and_start_command_are_one_decision() -> None:
     env = stage()
     decision = env.run()
-    claim = decision.claims[0]
+    claim = decision.ledger_changes[0]
     assert isinstance(claim, Reserve)
     start = decision.effects[0]
-    assert (len(decision.claims), claim.allocation.id, claim.allocation.node) == (1, "u-1.1.1", "node-a")
+    assert (len(decision.ledger_changes), claim.allocation.id, claim.allocation.node) == (1, "u-1.1.1", "node-a")
     assert (start.kind, start.key, start.provider, start.target) == ("StartJob", "start/1/1", "agents", "node-a")
     assert (start.request["instance"], start.request["attempt"]) == ("u-1.1.1", 1)
     assert start.request["spec"]["command"] == ["run"]
@@ -93,7 +93,7 @@ def test_becoming_ready_emits_one_event_despite_timestamp_rounding() -> None:
 def test_node_is_excluded_after_an_allocation_conflict() -> None:
     env = stage()
     decision = env.decide(**{"node-a": "node-a does not have enough free vcpu"})
-    claim = decision.claims[0]
+    claim = decision.ledger_changes[0]
     assert isinstance(claim, Reserve)
     assert claim.allocation.node == "node-b"
 
@@ -153,7 +153,7 @@ def test_job_with_a_missing_pool_is_unschedulable() -> None:
 def test_a_manual_job_is_dormant_until_it_is_started() -> None:
     env = stage(startMode="manual")
     decision = env.run()
-    assert (env.job.status.phase, decision.claims, decision.requeue_after) == ("dormant", (), None)
+    assert (env.job.status.phase, decision.ledger_changes, decision.requeue_after) == ("dormant", (), None)
     assert env.condition_tuple() == ("True", "Dormant", "is stopped: run `rmctl start ch/primary/web` to start it")
     env.spec(active=True).run()
     assert env.job.status.node == "node-a"
@@ -201,7 +201,7 @@ def test_exit_0_completes_the_job_and_releases_its_allocation() -> None:
     env = stage().up()
     env.report("exited", code=0, ran_seconds=90)
     decision = env.run()
-    assert decision.claims == (Release("u-1.1.1"),)
+    assert decision.ledger_changes == (Release("u-1.1.1"),)
     assert env.condition_tuple() == ("True", "Completed", "completed: exit 0 after 1m30s")
     assert (env.job.status.restarts.failed, env.settle().requeue_after) == (0, None)
 
@@ -218,7 +218,7 @@ def test_a_changed_command_ends_the_old_instance_before_the_next_is_placed() -> 
     decision = env.run()
     assert [(e.kind, e.key, e.target) for e in decision.effects] == [("StopJob", "stop/1/1", "node-a")]
     assert (env.job.status.phase, env.job.status.run_generation, env.job.status.attempt) == ("stopping", 2, 1)
-    assert (env.condition_tuple(), decision.claims) == (
+    assert (env.condition_tuple(), decision.ledger_changes) == (
         ("False", "Stopping", "is stopping on node-a and will then restart"),
         (),
     )
@@ -226,7 +226,7 @@ def test_a_changed_command_ends_the_old_instance_before_the_next_is_placed() -> 
     env.respond("stop/1/1", "applied").report("stopping", "u-1.1.1").settle()
     env.report("exited", "u-1.1.1", signal=15, ran_seconds=60)
     decision = env.run()
-    assert [type(c) for c in decision.claims] == [Release, Reserve]
+    assert [type(c) for c in decision.ledger_changes] == [Release, Reserve]
     assert [e.key for e in decision.effects] == ["start/2/1"]
     assert (env.job.status.restarts.failed, env.job.status.restarts.at) == (0, ())
 
@@ -309,10 +309,10 @@ def test_deletion_stops_the_instance_before_releasing_its_allocation() -> None:
     decision = env.run()
     assert [e.key for e in decision.effects] == ["stop/1/1"]
     assert env.condition_tuple() == ("False", "Deleting", "is being deleted: stopping on node-a")
-    assert (env.settle().claims, env.gone) == ((), False)
+    assert (env.settle().ledger_changes, env.gone) == ((), False)
     env.report("exited", signal=15)
     decision = env.run()
-    assert (decision.claims, decision.finalizers, env.gone) == ((Release("u-1.1.1"),), (), True)
+    assert (decision.ledger_changes, decision.finalizers, env.gone) == ((Release("u-1.1.1"),), (), True)
     assert [e.type for e in decision.events] == ["JobDeleted"]
 
 
@@ -341,14 +341,14 @@ def test_a_server_restart_changes_nothing() -> None:
     before = env.job
     env.state("node-a", connected=False).after(3600)
     decision = env.settle()
-    assert (env.job, decision.effects, decision.claims) == (before, (), ())
+    assert (env.job, decision.effects, decision.ledger_changes) == (before, (), ())
 
 
 def test_backup_with_anti_affinity_is_placed_after_the_primary() -> None:
     env = stage(role="backup", index=1, forbid={"sameNode": "forbid"})
     env.sibling("ch.primary.web", waits=True, untried=True)
     decision = env.run()
-    assert (decision.claims, decision.requeue_after) == ((), 1)
+    assert (decision.ledger_changes, decision.requeue_after) == ((), 1)
     env.siblings.clear()
     env.sibling("ch.primary.web", on="node-a").run()
     assert env.job.status.node == "node-b"

@@ -27,14 +27,14 @@ def test_silent_node_only_sets_readiness_to_unknown() -> None:
         "NodeSilent",
         "is running on node-a, which has not responded since 13:46:40Z",
     )
-    assert (decision.claims, decision.effects, env.job.status.phase) == ((), (), "running")
+    assert (decision.ledger_changes, decision.effects, env.job.status.phase) == ((), (), "running")
 
 
 @pytest.mark.req("F277", "F419", "FA7")
 def test_job_on_a_lost_node_is_rescheduled_immediately() -> None:
     env = lost(stage().up())
     decision = env.run()
-    assert [type(c) for c in decision.claims] == [Release, Reserve]
+    assert [type(c) for c in decision.ledger_changes] == [Release, Reserve]
     status = env.job.status
     assert (status.node, status.attempt, status.restarts.lost, status.restarts.failed) == ("node-b", 2, 1, 0)
     assert status.restarts.at == (env.now,)
@@ -73,7 +73,7 @@ def test_stale_instance_is_stopped_when_a_lost_node_returns() -> None:
 def test_job_that_fits_nowhere_else_resumes_when_its_lost_node_returns() -> None:
     env = lost(stage("node-a").up())
     decision = env.run()
-    assert (decision.claims, env.job.status.attempt, env.job.status.phase) == ((), 1, "pending")
+    assert (decision.ledger_changes, env.job.status.attempt, env.job.status.phase) == ((), 1, "pending")
     assert (env.job.status.node, env.job.status.instance_id) == (None, "u-1.1.1")
     assert env.condition_tuple() == ("False", "NoFit", "is waiting for a node: no node fits: 1 node is unreachable")
     assert [e.type for e in decision.events] == ["JobUpdated", "PlacementFailed"]
@@ -99,7 +99,7 @@ def test_on_disconnect_stop_treats_the_instance_on_a_lost_node_as_ended() -> Non
 def test_on_disconnect_hold_waits_for_the_node_or_an_operator() -> None:
     env = lost(stage(onDisconnect="hold").up())
     decision = env.settle()
-    assert (decision.claims, env.job.status.attempt) == ((), 1)
+    assert (decision.ledger_changes, env.job.status.attempt) == ((), 1)
     assert env.condition_tuple() == (
         "Unknown",
         "NodeSilent",
@@ -230,7 +230,7 @@ def under_stop(env: JobStage) -> JobStage:
 def test_unfenced_instance_is_not_replaced_after_switching_to_stop() -> None:
     env = lost(under_stop(stage().up()))
     decision = env.settle()
-    assert (decision.claims, env.job.status.attempt) == ((), 1)
+    assert (decision.ledger_changes, env.job.status.attempt) == ((), 1)
     assert env.condition_tuple() == (
         "Unknown",
         "NodeSilent",

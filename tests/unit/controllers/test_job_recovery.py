@@ -19,7 +19,7 @@ def test_failure_is_counted_and_the_allocation_is_held_until_the_next_start() ->
     decision = env.run()
     status = env.job.status
     assert (status.phase, status.attempt, status.node, status.next_start_at) == ("backoff", 2, "node-a", START + 5)
-    assert (decision.claims, decision.requeue_after) == ((), 5)
+    assert (decision.ledger_changes, decision.requeue_after) == ((), 5)
     assert (status.restarts.failed, status.restarts.last_hour, status.restarts.ceiling) == (1, 0, 6)
     assert env.condition_tuple() == (
         "False",
@@ -36,7 +36,7 @@ def test_failure_is_counted_and_the_allocation_is_held_until_the_next_start() ->
 def test_first_recovery_uses_another_node_and_swaps_allocations_in_one_decision() -> None:
     env = stage().up().ended()
     decision = env.after(5).run()
-    release, reserve = decision.claims
+    release, reserve = decision.ledger_changes
     assert release == Release("u-1.1.1")
     assert isinstance(reserve, Reserve)
     assert (reserve.allocation.id, reserve.allocation.node) == ("u-1.1.2", "node-b")
@@ -121,7 +121,7 @@ def test_permanently_failed_job_is_not_restarted() -> None:
     env.settle()
     env.after(100)
     decision = env.settle()
-    assert (decision.effects, decision.claims, env.job.status.phase) == ((), (), "dropped")
+    assert (decision.effects, decision.ledger_changes, env.job.status.phase) == ((), (), "dropped")
 
 
 @pytest.mark.req("F144", "FA10", "F370")
@@ -184,7 +184,7 @@ def test_invalid_spec_rejection_is_terminal_and_reports_the_agents_error() -> No
     env.respond("start/1/1", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="workingDir is a file")
     decision = env.run()
     assert (env.job.status.terminal, env.job.status.phase) == ("InvalidSpec: workingDir is a file", "dropped")
-    assert decision.claims == (Release("u-1.1.1"),)
+    assert decision.ledger_changes == (Release("u-1.1.1"),)
     assert [e.type for e in decision.events] == ["JobRejected", "JobDropped"]
     assert env.settle().effects == ()
     stalled = env.condition_tuple("Stalled")
@@ -198,7 +198,7 @@ def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_count
     env.run()
     env.respond("start/1/1", "rejected", code=REFUSAL, error="0.5 of 2 vCPU free")
     decision = env.run()
-    assert (decision.claims, decision.requeue_after) == ((Release("u-1.1.1"),), 5)
+    assert (decision.ledger_changes, decision.requeue_after) == ((Release("u-1.1.1"),), 5)
     assert env.condition_tuple() == (
         "False",
         "Starting",

@@ -49,7 +49,7 @@ def test_inline_placer_ignores_the_backlog() -> None:
     backlog = [named_reservation("older"), named_reservation("me")]
     placed = Inline().place(named_reservation("me"), context(a_node("a"), line=backlog))
     assert isinstance(placed, Placed)
-    assert [claim.allocation for claim in placed.claims] == list(placed.allocations)
+    assert [change.allocation for change in placed.ledger_changes] == list(placed.allocations)
     assert Inline().place(named_reservation("me"), context(line=backlog)) == Pending("the pool has no nodes")
 
 
@@ -58,7 +58,7 @@ def test_pool_lease_places_the_whole_backlog_oldest_first() -> None:
     backlog = [named_reservation(name) for name in ("first", "second", "third")]
     result = PoolLease().place(backlog[0], context(a_node("a", count=2), line=backlog))
     assert isinstance(result, Placed)
-    assert [(claim.allocation.uid, claim.allocation.devices[0].device) for claim in result.claims] == [
+    assert [(change.allocation.uid, change.allocation.devices[0].device) for change in result.ledger_changes] == [
         ("first", "gpu-00"),
         ("second", "gpu-01"),
     ]
@@ -69,7 +69,7 @@ def test_unschedulable_reservation_does_not_block_the_backlog() -> None:
     backlog = [named_reservation("big", devices=[{"class": "gpu", "count": 9}]), named_reservation("small")]
     result = PoolLease().place(backlog[0], context(a_node("a"), line=backlog))
     assert isinstance(result, Pending)
-    assert (result.reason, [claim.allocation.uid for claim in result.claims]) == (
+    assert (result.reason, [change.allocation.uid for change in result.ledger_changes]) == (
         "no node fits: 1 node has 8 gpu free, 9 needed",
         ["small"],
     )
@@ -81,10 +81,10 @@ def test_batch_is_limited_and_enqueues_the_next_reservation() -> None:
     nodes = [a_node(f"n{number}") for number in range(9)]
     result = PoolLease().place(backlog[0], context(*nodes, line=backlog))
     assert isinstance(result, Placed)
-    assert (len(result.claims), result.wake[-1].name) == (64, "r64")
+    assert (len(result.ledger_changes), result.wake[-1].name) == (64, "r64")
     fewer = PoolLease().place(backlog[0], context(*nodes, line=backlog, max_batch=2))
     assert isinstance(fewer, Placed)
-    assert ([claim.allocation.uid for claim in fewer.claims], fewer.wake[-1].name) == (["r00", "r01"], "r02")
+    assert ([change.allocation.uid for change in fewer.ledger_changes], fewer.wake[-1].name) == (["r00", "r01"], "r02")
 
 
 @pytest.mark.parametrize("max_batch", [1, 2, 64])
@@ -94,17 +94,19 @@ def test_reservation_behind_unschedulable_ones_is_placed(max_batch: int) -> None
     ]
     result = PoolLease().place(backlog[3], context(a_node("a"), line=backlog, max_batch=max_batch))
     assert isinstance(result, Placed)
-    assert [claim.allocation.uid for claim in result.claims] == ["small"]
+    assert [change.allocation.uid for change in result.ledger_changes] == ["small"]
     unplaced = PoolLease().place(backlog[2], context(a_node("a", count=0), line=backlog, max_batch=max_batch))
     assert isinstance(unplaced, Pending)
-    assert (unplaced.claims, unplaced.wake) == ((), ()), "unschedulable reservations would enqueue each other forever"
+    assert (unplaced.ledger_changes, unplaced.wake) == ((), ()), (
+        "unschedulable reservations would enqueue each other forever"
+    )
 
 
 def test_oldest_reservation_gets_capacity_first_regardless_of_which_is_reconciled() -> None:
     backlog = [named_reservation("old"), named_reservation("new")]
     result = PoolLease().place(backlog[1], context(a_node("a", count=1), line=backlog))
     assert isinstance(result, Pending)
-    assert [claim.allocation.uid for claim in result.claims] == ["old"]
+    assert [change.allocation.uid for change in result.ledger_changes] == ["old"]
 
 
 @pytest.mark.req("P17")

@@ -66,7 +66,7 @@ class Stage:
         )
         decision = ReservationController().decide(self.reservation, view, Facts(now=self.now))
         assert ReservationController().decide(self.reservation, view, Facts(now=self.now)) == decision
-        for change in decision.claims:
+        for change in decision.ledger_changes:
             match change:
                 case Reserve(allocation=allocation):
                     self.allocations[allocation.id] = allocation
@@ -104,7 +104,7 @@ def test_reservation_without_a_start_is_active_immediately() -> None:
     (held,) = env.status.allocations
     assert (held.node, len(held.devices), env.status.phase) == ("a", 8, "active")
     assert (decision.requeue_after, env.reservation.finalizers) == (3600, ("rmctl/bookings",))
-    assert env.run().claims == ()
+    assert env.run().ledger_changes == ()
 
 
 def test_future_reservation_is_booked_now_and_activates_at_its_start() -> None:
@@ -128,7 +128,7 @@ def test_expiry_releases_all_allocations() -> None:
         ("True", "Expired", "has ended"),
     )
     assert env.reservation.finalizers == ()
-    assert env.run().claims == ()
+    assert env.run().ledger_changes == ()
 
 
 @pytest.mark.req("P135", "P133")
@@ -214,7 +214,7 @@ def test_node_binding_takes_the_whole_node_even_if_it_is_cordoned() -> None:
     cordoned = replace(a_gpu_node("a", no_schedule=("cordoned",)), pool="local")
     env = stage(cordoned, binding="node", devices=[])
     decision = env.run()
-    (claim,) = (change.allocation for change in decision.claims if isinstance(change, Reserve))
+    (claim,) = (change.allocation for change in decision.ledger_changes if isinstance(change, Reserve))
     assert (claim.lease, claim.exclusive, claim.capacity_milli, len(claim.devices)) == (True, True, 64_000, 8)
 
 
@@ -346,7 +346,7 @@ def test_reservation_with_an_unhealthy_device_is_rebooked_when_devices_are_avail
     env = stage(devices=[{"class": "gpu", "count": 4}])
     env.run()
     env.fleet.put_node(a_node("a", count=3))
-    assert env.run().claims == ()
+    assert env.run().ledger_changes == ()
     assert (env.status.phase, env.condition_tuple("Booked")) == (
         "active", ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed"),
     )  # fmt: skip
@@ -457,7 +457,7 @@ def test_reservation_on_a_lost_node_is_rebooked_on_another_node(spec: dict[str, 
     env = stage(a_node("a"), **spec)
     env.run()
     env.fleet.put_node(a_node("a", no_schedule=("unreachable",)))
-    assert env.run().claims == (), "a silent node may still return"
+    assert env.run().ledger_changes == (), "a silent node may still return"
     env.lost = ("a",)
     env.run()
     assert (env.condition_tuple("Booked") or ("",))[0] == "False"

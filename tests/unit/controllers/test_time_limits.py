@@ -81,7 +81,7 @@ def test_the_job_is_not_stopped_at_its_estimated_end() -> None:
     stage = limited().up()
     assert [claim.ends_at for claim in stage.allocations.values()] == [START + 65]
     decision = stage.after(3600).run()
-    assert (stage.job.status.phase, decision.effects, decision.claims) == ("running", (), ())
+    assert (stage.job.status.phase, decision.effects, decision.ledger_changes) == ("running", (), ())
 
 
 @pytest.mark.parametrize(("seconds", "phase"), [(95, "starting"), (96, "pending")])

@@ -159,7 +159,7 @@ def test_a_decision_is_stored_in_one_commit(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(
         READY,
         children=(Apply(child, {"images": ["x"]}),),
-        claims=(Reserve(claimed),),
+        ledger_changes=(Reserve(claimed),),
         effects=(START,),
         events=(Event("JobUpdated", "hello"),),
     )
@@ -183,7 +183,7 @@ def test_a_failed_capacity_guard_stores_nothing_and_excludes_the_node(world) -> 
     def decide(_resource, facts):
         if facts.excluded:
             return Decision(PoolStatus(conditions=(condition("Ready", False, "NoFit", facts.excluded["n"]),)))
-        return Decision(READY, claims=(Reserve(claimed),), effects=(START,))
+        return Decision(READY, ledger_changes=(Reserve(claimed),), effects=(START,))
 
     world.controller.decision = decide
     run(world)
@@ -204,7 +204,7 @@ def test_after_max_attempts_the_conflicts_are_reported_and_the_key_is_requeued(w
             return Decision(PoolStatus(conditions=(condition("Ready", False, "NoFit", message),)), requeue_after=0.0)
         node = next(names)
         claimed = Allocation(node, "u", Ref("job", "b.primary.w", "default"), "i", "local", node, 1000)
-        return Decision(READY, claims=(Reserve(claimed),))
+        return Decision(READY, ledger_changes=(Reserve(claimed),))
 
     world.controller.decision = decide
     run(world)
@@ -214,7 +214,7 @@ def test_after_max_attempts_the_conflicts_are_reported_and_the_key_is_requeued(w
 
 def test_a_controller_that_ignores_conflicts_is_requeued_immediately(world) -> None:
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 1000)
-    world.controller.decision = lambda _r, _f: Decision(READY, claims=(Reserve(claimed),))
+    world.controller.decision = lambda _r, _f: Decision(READY, ledger_changes=(Reserve(claimed),))
     run(world)
     assert (len(world.controller.seen), row(world).available_at, row(world).errors) == (4, 1000.0, 0)
 
@@ -414,8 +414,10 @@ def test_capacity_changes_and_releases_update_the_fleet_view_on_commit(world) ->
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 400)
     decisions = iter(
         [
-            Decision(READY, changes=(SetCapacity("n", "local", {"vcpu": (1000, 1000)}),), claims=(Reserve(claimed),)),
-            Decision(READY, claims=(Release("a"),)),
+            Decision(
+                READY, changes=(SetCapacity("n", "local", {"vcpu": (1000, 1000)}),), ledger_changes=(Reserve(claimed),)
+            ),
+            Decision(READY, ledger_changes=(Release("a"),)),
         ]
     )
     world.controller.decision = lambda _r, _f: next(decisions)

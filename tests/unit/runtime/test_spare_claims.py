@@ -62,20 +62,20 @@ def test_placement_treats_a_launched_spare_as_a_spare_immediately(store):
 @pytest.mark.req("F192", "F243", "FA36")
 def test_a_claim_consumes_a_spare_even_if_released_before_a_reconcile(store):
     assert node(store).is_spare
-    decide(store, Decision(claims=(Reserve(CLAIM),)))
+    decide(store, Decision(ledger_changes=(Reserve(CLAIM),)))
     with store.read() as tx:
         assert SPARES in {Ref(row.kind, row.name, row.project) for row in queue.list_all(tx)}
-    decide(store, Decision(claims=(Release(CLAIM.id),)))
+    decide(store, Decision(ledger_changes=(Release(CLAIM.id),)))
     assert not node(store).is_spare
 
 
 @pytest.mark.req("F229")
 def test_a_concurrently_consumed_spare_is_not_terminated(store):
     termination = Decision(changes=(RequestDrain("m1", {}),), guards=(RequireUnconsumed("m1"),))
-    decide(store, Decision(claims=(Reserve(CLAIM),)))
+    decide(store, Decision(ledger_changes=(Reserve(CLAIM),)))
     with pytest.raises(InsufficientCapacity):
         decide(store, termination)
-    decide(store, Decision(claims=(Release(CLAIM.id),)))
+    decide(store, Decision(ledger_changes=(Release(CLAIM.id),)))
     with pytest.raises(InsufficientCapacity, match="has run a job"):
         decide(store, termination)
     with store.read() as tx:

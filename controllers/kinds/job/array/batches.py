@@ -100,7 +100,7 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
         elif taken := dispenser.take(slot, _batch_size(slot, fair_share)):
             array.send(taken[0], SlotCommand(slot.instance, taken[1]))
             prolonged += _prolonged(array, slot)
-    array.builder = array.builder.adding(claims=prolonged)
+    array.builder = array.builder.adding(ledger_changes=prolonged)
 
 
 def _must_close(array: ArrayState, slot: Slot) -> bool:

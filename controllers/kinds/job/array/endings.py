@@ -147,7 +147,7 @@ def release_slots(array: ArrayState) -> None:
     for slot in done:
         del array.slots[slot.number]
         array.ledger.remove(slot)
-    array.builder = array.builder.adding(claims=[Release(slot.instance) for slot in done])
+    array.builder = array.builder.adding(ledger_changes=[Release(slot.instance) for slot in done])
     array.has_released = True
     array.requeue()
 

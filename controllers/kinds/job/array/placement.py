@@ -98,7 +98,7 @@ def _place_more(array: ArrayState, limit: int) -> None:
     if limit <= 0:
         return
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
-    claims: list[Reserve] = []
+    ledger_changes: list[Reserve] = []
     machines = [change for change in builder.changes if isinstance(change, AddNode)]
     launched = len(machines)
     with ExitStack() as tentative:
@@ -123,10 +123,10 @@ def _place_more(array: ArrayState, limit: int) -> None:
                 tentative.enter_context(view.fleet.with_node(node_of(machine)))
                 provisioner = provisioner.after(machine)
             allocation = claim_for(builder, placed, slot_instance(job.uid, job.generation, number))
-            claims.append(Reserve(allocation, request.labels))
+            ledger_changes.append(Reserve(allocation, request.labels))
             _hold(builder, allocation, tentative)
             _add_slot(array, allocation)
-    array.builder = builder.adding(changes=machines[launched:], claims=claims)
+    array.builder = builder.adding(changes=machines[launched:], ledger_changes=ledger_changes)
     array.builder = array.builder.with_status(next_start_at=None, **NO_EXCLUSION)
 
 

@@ -126,7 +126,7 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         closed |= provisioner.for_job(member.builder.job, member.builder.status, builder.now).closed
     provisioner = Provisioner(pool, view.scheduling, view.supply, closed)
     released = builder.adding(
-        claims=(Release(name) for member in members[1:] for name in member.held),
+        ledger_changes=(Release(name) for member in members[1:] for name in member.held),
         enqueue=(member.builder.job.ref for member in members[1:] if member.held),
     )
     if builder.facts.conflicts:
@@ -164,7 +164,7 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     event = placement_event(assignment.gang.members[0], payload)
     placed = gang.take_allocation(released.releasing_claims(), claims[0]).adding(
         changes=map(AddNode, assignment.machines),
-        claims=(Reserve(claim, request.labels) for claim, request in zip(claims, requests, strict=True)),
+        ledger_changes=(Reserve(claim, request.labels) for claim, request in zip(claims, requests, strict=True)),
         events=(event,),
     )
     devices = [booking.device for booking in claims[0].devices]

@@ -145,7 +145,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     assert placed is not None
     instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
     builder = launches.record(builder, assignment).adding(
-        claims=(Reserve(claim_for(builder, placed, str(instance)), assignment.request.labels),),
+        ledger_changes=(Reserve(claim_for(builder, placed, str(instance)), assignment.request.labels),),
         events=(placement_event(placed, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
     )
     builder = move_record.with_fields(
@@ -172,7 +172,9 @@ def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
     nodes = map(view.fleet.node, (move_record.current_move(builder).source_node, *sorted(names)))
     left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
     return list(
-        dict.fromkeys((*left, *(claim.allocation_id for claim in builder.claims if isinstance(claim, Release))))
+        dict.fromkeys(
+            (*left, *(change.allocation_id for change in builder.ledger_changes if isinstance(change, Release)))
+        )
     )
 
 
@@ -214,7 +216,7 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
         problem = _launch_problem(builder, claim.node)
         if problem or launches.has_reported_devices(builder, claim):
             return move_record.start_over(builder).adding(
-                claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
+                ledger_changes=(Release(claim.id),) if isinstance(state, NotStarted) else (),
                 events=(Event("JobUpdated", f"cannot move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
     if not move.is_replacement and colocation.have_left(builder, move):
