@@ -122,17 +122,17 @@ def accept_hello(
     limits = pool.spec.disconnect if pool else Disconnect()
     _store_facts(tx, hello, None if identity.joined else before, limits, epoch)
     restarted = before is not None and before.boot_id != hello.boot_id
-    claims = ledger.list_job_allocations(tx, hello.node)
+    allocations = ledger.list_job_allocations(tx, hello.node)
     missing = NODE_RESTARTED if restarted else FORGOTTEN
     if before is not None and before.epoch != epoch.number:
         missing = ENDED_SINCE_BACKUP
-    superseded = _store_instances(tx, hello, claims, missing)
+    superseded = _store_instances(tx, hello, allocations, missing)
     retry_refused_jobs(tx, hello, before)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
     queue.enqueue(
         tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if unchanged and node.status.phase == "running" else 0.0)
     )
-    existing_jobs, stale_directories = _partition_directories(tx, hello.directories, claims)
+    existing_jobs, stale_directories = _partition_directories(tx, hello.directories, allocations)
     held = pauses.find_hold(tx) is not None
     if epoch.number:
         restart_audit.record_leftovers(
@@ -162,11 +162,11 @@ def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch
 
 
 def _announce_restore(tx: Tx, hello: Hello) -> Restored:
-    claims = ledger.list_job_allocations(tx, hello.node)
+    allocations = ledger.list_job_allocations(tx, hello.node)
     running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
-    _, lost = _partition_directories(tx, hello.directories, claims)
+    _, lost = _partition_directories(tx, hello.directories, allocations)
     return Restored(
-        instances=tuple(sorted(running | {claim.instance for claim in claims if claim.instance})),
+        instances=tuple(sorted(running | {allocation.instance for allocation in allocations if allocation.instance})),
         lost_jobs=tuple(directory.uid for directory in lost if directory.uid),
     )
 
@@ -227,7 +227,9 @@ def warn(tx: Tx, node: str, type_: str, message: str) -> None:
         events.add(tx, resource.ref, resource.uid, Event(type_, message, "Warning"))
 
 
-def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobAllocation], missing: MissingExit) -> tuple[str, ...]:
+def _store_instances(
+    tx: Tx, hello: Hello, allocations: Sequence[JobAllocation], missing: MissingExit
+) -> tuple[str, ...]:
     """Sync the node's stored instances with its Hello, and return the IDs of the instances that it must stop.
 
     A stored instance that the Hello omits is marked as exited, with the cause in `missing`. Orphans are the exception:
@@ -235,18 +237,23 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobAllocation], miss
     """
     stored = {(i.uid, i.id): i for i in nodes.list_instances(tx, node=hello.node)}
     reported = {(i.uid, i.id) for i in hello.instances}
-    orphans = hello.orphans & {*(instance.id for instance in stored.values()), *(claim.instance for claim in claims)}
+    orphans = hello.orphans & {
+        *(instance.id for instance in stored.values()),
+        *(allocation.instance for allocation in allocations),
+    }
     for key, instance in stored.items():
         if instance.alive and key not in reported and instance.id not in orphans:
             at = max(instance.at, tx.now)
             put_instance(tx, replace(instance, state="exited", cause=missing.cause, reason=missing.reason, at=at))
     superseded = []
-    claimed = {(claim.uid, claim.instance) for claim in claims}
-    current = {(claim.uid, claim.current) for claim in claims}
+    allocated = {(allocation.uid, allocation.instance) for allocation in allocations}
+    current = {(allocation.uid, allocation.current) for allocation in allocations}
     for instance in hello.instances:
         key = instance.uid, instance.id
         known = stored.get(key)
-        ownership = ownership_of(tx, instance) if known is None else Ownership(known, ours=True, claimed=key in claimed)
+        ownership = (
+            ownership_of(tx, instance) if known is None else Ownership(known, ours=True, claimed=key in allocated)
+        )
         progress = hello.progress.get(instance.id)
         if ownership.ours:
             put_newer(tx, instance, known, progress)
@@ -272,14 +279,14 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
 
 
 def _partition_directories(
-    tx: Tx, directories: Iterable[JobDirectory], claims: Iterable[JobAllocation]
+    tx: Tx, directories: Iterable[JobDirectory], allocations: Iterable[JobAllocation]
 ) -> tuple[tuple[str, ...], tuple[JobDirectory, ...]]:
     """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs.
 
     Bundle volumes that have been deleted are included in the latter.
     """
     existing_jobs, stale = [], []
-    uids_on_node = {(claim.project, claim.job): claim.uid for claim in claims}
+    uids_on_node = {(allocation.project, allocation.job): allocation.uid for allocation in allocations}
     for directory in directories:
         if directory.volume:
             if is_deleted(tx, directory):

@@ -33,9 +33,9 @@ class Ownership(NamedTuple):
 
 def check_ownership(tx: Tx, node: str, uid: str, instance: str) -> Ownership:
     known = next((stored for stored in nodes.list_instances(tx, uid=uid) if stored.id == instance), None)
-    claims = [claim for claim in ledger.list_allocations(tx, uid=uid) if claim.node == node]
-    ours = bool(claims) or _has_start_command(tx, node, uid, instance) if known is None else known.node == node
-    return Ownership(known, ours, any(claim.instance == instance for claim in claims))
+    allocations = [allocation for allocation in ledger.list_allocations(tx, uid=uid) if allocation.node == node]
+    ours = bool(allocations) or _has_start_command(tx, node, uid, instance) if known is None else known.node == node
+    return Ownership(known, ours, any(allocation.instance == instance for allocation in allocations))
 
 
 def ownership_of(tx: Tx, instance: Instance) -> Ownership:

@@ -18,7 +18,7 @@ MAX_NAMED_NODES = 5
 
 def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> Sequence[VolumeOwner]:
     """Return the owners of the volumes on the node. The lookup is skipped unless the instance could be idle."""
-    in_use = any(not claim.service for claim in allocations)
+    in_use = any(not allocation.service for allocation in allocations)
     return () if in_use or node.spec.provider == "agent" or node.is_spare else reader.volume_owners_on(node.name)
 
 

@@ -89,8 +89,8 @@ class InterruptionController:
         if node is None:  # a terminated node may be deleted before its last jobs are seen to leave
             return InterruptionView(jobs=_find_jobs(known, reader))
         pool = reader.by_name(Pool, node.spec.pool)
-        claims = (claim for claim in reader.allocations(node=resource.name) if not claim.service)
-        owners = {claim.owner for claim in claims if claim.owner.kind == "job"}
+        allocations = (allocation for allocation in reader.allocations(node=resource.name) if not allocation.service)
+        owners = {allocation.owner for allocation in allocations if allocation.owner.kind == "job"}
         is_new_notice = resource.status.observed_generation != resource.generation
         return InterruptionView(
             node=node,

@@ -33,7 +33,7 @@ def ended_entries(reader: FleetReader, bundle: Bundle, desired: ExpectedJob) -> 
     return ended
 
 
-def claims_of(entries: set[EntryKey], project: str, view: FleetView) -> list[str]:
+def allocations_of(entries: set[EntryKey], project: str, view: FleetView) -> list[str]:
     """Return the IDs of the allocations that these entries' jobs have in the view."""
     owners = {
         f"{project}/{JobKey(key.bundle, role, member_name(key.entry, member)).wire}"

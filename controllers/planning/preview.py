@@ -22,7 +22,7 @@ from rmctl.controllers.planning.bundle_change import (
     release,
     stops_first,
 )
-from rmctl.controllers.planning.dependency_preview import claims_of, describe_waits, ended_entries
+from rmctl.controllers.planning.dependency_preview import allocations_of, describe_waits, ended_entries
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_holds, describe_position
@@ -179,7 +179,7 @@ def preview(
     last = [desired for desired in in_order if desired.key.wire in change.held]
 
     def place(desired: ExpectedJob) -> Preview:
-        with planned.view.without(claims_of(ended_entries(reader, bundle, desired), bundle.project, planned.view)):
+        with planned.view.without(allocations_of(ended_entries(reader, bundle, desired), bundle.project, planned.view)):
             result = _preview_job(reader, bundle, desired, change, planned, traced=traced)
         return replace(result, waits_for=", ".join(describe_waits(reader, bundle, change, desired)))
 
@@ -236,7 +236,7 @@ def _preview_job(
         retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
         message, outcome = (retry, "dropped") if failed else ("has completed", "completed")
         return Preview(name, None, None, message, outcome, warnings=warnings)
-    if nodes := [claim.node for claim in reader.allocations(uid=job.uid)] if job is not None else []:
+    if nodes := [allocation.node for allocation in reader.allocations(uid=job.uid)] if job is not None else []:
         first = Preview(name, min(nodes), None, "is running its tasks", "runs")
     else:
         first = _placed(reader, bundle, desired, change, planned, traced=traced)
@@ -291,7 +291,9 @@ def _placed(
     changed = change.restarts(desired) or desired.spec.tasks is not None
     provisioner = _provisioner(pool, None if changed else job, desired.spec, planned, reader)
     policy = provisioner.policy
-    allocated = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
+    allocated = (
+        {allocation.id: allocation.node for allocation in reader.allocations(uid=job.uid)} if job is not None else {}
+    )
     if job is not None and changed:
         release(reader, job, view)
     pin = None if job is None else job.status.data_node

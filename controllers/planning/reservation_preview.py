@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.reservation import queueing
 from rmctl.controllers.kinds.reservation.bookings import (
     TOO_LATE,
     allocation,
-    claims_inside,
+    allocations_inside,
     current_placements,
     policy_for,
     unschedulable_message,
@@ -56,7 +56,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, planned: Pl
         return _does_not_fit(TOO_LATE)
     policy = policy_for(pool, fleet.scheduling)
     held = tuple(reader.allocations(uid=resource.uid))
-    current, inside = current_placements(resource, held, scratch), claims_inside(resource, held, scratch)
+    current, inside = current_placements(resource, held, scratch), allocations_inside(resource, held, scratch)
     allocation_ids = [booking.id for booking in held]
     with scratch.without([*allocation_ids, *inside]) as view:
         turn = reservation_turn(reader, planned, pool, resource)
@@ -70,8 +70,8 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, planned: Pl
         reason = enqueue(planned, pool.name, turn, verdict, may_hold=not held)
         return result | _does_not_fit(reason) | {"queued": True}
     if members:
-        for claim in allocation_ids:
-            scratch.drop_claim(claim)
+        for allocation_id in allocation_ids:
+            scratch.drop_claim(allocation_id)
         for number, member in enumerate(members):
             scratch.put_claim(claim_of(allocation(resource, member, number, scratch, tx.now)))
     return result

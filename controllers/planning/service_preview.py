@@ -36,12 +36,12 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
     for node in view.nodes:
         name = job_name_on(service.name, node.name)
         job, pool = view.jobs.get(name), reader.by_name(Pool, node.spec.pool)
-        claims = [] if job is None else reader.allocations(uid=job.uid)
-        if job is not None and claims and job.labels.get(VERSION_LABEL) == version_of(desired):
+        allocations = [] if job is None else reader.allocations(uid=job.uid)
+        if job is not None and allocations and job.labels.get(VERSION_LABEL) == version_of(desired):
             yield Preview(job_display_name(name), node.name, node.spec.tier, f"is running on {node.name}", "runs")
             continue
-        for claim in claims:
-            planned.view.drop_claim(claim.id)
+        for allocation in allocations:
+            planned.view.drop_claim(allocation.id)
         spec = JobSpec.model_validate(document_on(desired, node.name, node.spec.pool, service.generation))
         request = request_for(Ref("job", name, PROJECT), spec, (), planned.view, now=reader.now)
         if pool is None:
@@ -52,7 +52,7 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
             planned.view.put_claim(
                 claim_for(request, placed.node, f"preview/{name}", placed.devices)._replace(service=True)
             )
-            yield Preview(job_display_name(name), placed.node, placed.tier, "", "restarts" if claims else "placed")
+            yield Preview(job_display_name(name), placed.node, placed.tier, "", "restarts" if allocations else "placed")
         else:
             reason = next((rejection.text for rejection in result.rejections), "is not accepting jobs")
             warnings = (keeps_running(node.name),) if job is not None and is_serving(job) else ()

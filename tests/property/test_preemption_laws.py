@@ -94,9 +94,9 @@ class PreemptionWatcher:
 def overbooked(world: ReservationWorld, now: float | None = None) -> list[str]:
     """Return the devices that are double-booked now or later. With `now`, jobs hold their devices until they stop."""
     holds: dict[str, list[Hold]] = {}
-    for claim in world.claims():
-        for device, units in claim.devices:
-            holds.setdefault(device, []).append(claim.hold(units, now))
+    for allocation in world.allocations():
+        for device, units in allocation.devices:
+            holds.setdefault(device, []).append(allocation.hold(units, now))
     return [device for device, held in holds.items() if peak(held, world.clock.time, None) > WHOLE]
 
 

@@ -47,7 +47,7 @@ class NodeStage:
 
     node: Node = field(default_factory=a_node)
     facts: NodeFacts | None = field(default_factory=facts)
-    claims: list[Allocation] = field(default_factory=list)
+    allocations: list[Allocation] = field(default_factory=list)
     others: Silence = field(default_factory=lambda: Silence(10, ()))
     pool: dict[str, Any] = field(default_factory=dict)
     now: float = NOW
@@ -72,7 +72,7 @@ class NodeStage:
         spec = PoolSpec.model_validate(a_pool(**self.pool))
         view = NodeView(
             facts=self.facts,
-            allocations=self.claims,
+            allocations=self.allocations,
             pool=Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()),
             silence=self.others,
             server_started_at=self.started,

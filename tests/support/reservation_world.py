@@ -99,15 +99,15 @@ class ReservationWorld:
         assert stored is not None
         (booked, *_) = [
             allocation
-            for allocation in self.claims(stored.uid)
+            for allocation in self.allocations(stored.uid)
             if set(devices) <= {booking.device for booking in allocation.devices}
         ]
-        claim = Allocation(
+        allocation = Allocation(
             name, f"u-{name}", Ref("job", name, "default"), name, POOL.name, booked.node, 100, inside=stored.uid,
             devices=tuple(map(Booking, devices)), starts_at=self.clock.time, ends_at=booked.ends_at,
         )  # fmt: skip
         try:
-            self.store.write(lambda tx: ledger.reserve(tx, claim))
+            self.store.write(lambda tx: ledger.reserve(tx, allocation))
         except InsufficientCapacity:
             return False
         return True
@@ -122,7 +122,9 @@ class ReservationWorld:
     def stopping_jobs(self) -> list[str]:
         """The jobs that have been asked to stop."""
         return [
-            claim.id for claim in self.claims() if claim.inside and claim.ends_at and claim.ends_at <= self.clock.time
+            allocation.id
+            for allocation in self.allocations()
+            if allocation.inside and allocation.ends_at and allocation.ends_at <= self.clock.time
         ]
 
     def run_due(self) -> int:
@@ -166,14 +168,14 @@ class ReservationWorld:
         assert reservation is None or isinstance(reservation, Reservation)
         return reservation
 
-    def claims(self, uid: str | None = None) -> tuple[Allocation, ...]:
+    def allocations(self, uid: str | None = None) -> tuple[Allocation, ...]:
         with self.store.read() as tx:
             return ledger.list_allocations(tx, uid=uid)
 
     def places(self, name: str) -> list[str]:
         """The reservation's booked devices, or its nodes if it has no devices."""
         reservation = self.find(name)
-        booked = self.claims(reservation.uid) if reservation else ()
+        booked = self.allocations(reservation.uid) if reservation else ()
         return sorted(booking.device for allocation in booked for booking in allocation.devices) or [
             allocation.node for allocation in booked
         ]

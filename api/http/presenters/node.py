@@ -103,8 +103,8 @@ class NodePresenter(Presenter[Node]):
     def _usage(self) -> str:
         vcpu, devices = self.resource.status.capacity.get("vcpu"), self.true_condition("DevicesUnhealthy")
         claimed = f"{vcpu.reserved:g} of {vcpu.cap:g} vCPU claimed" if vcpu else ""
-        claims = joined(claimed, counted(len(self.resource.status.jobs), "job"))
-        return joined(claims, devices.message if devices else "", separator="; ")
+        usage = joined(claimed, counted(len(self.resource.status.jobs), "job"))
+        return joined(usage, devices.message if devices else "", separator="; ")
 
 
 def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
@@ -124,11 +124,11 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
         "Jobs are being moved off the node because of",
         tuple(map(cause_row, moves.evacuations(tx, node.name))),
     )
-    claims = tuple(
+    rows = tuple(
         (name, f"{_amount(name, claimed)} of {_amount(name, claimable)}{UNITS.get(name, '')} claimed")
         for name, (claimable, claimed) in windows.reserved_total(tx, node.name).items()
     )
-    yield Section("capacity", "Capacity", claims)
+    yield Section("capacity", "Capacity", rows)
     owners = sorted({allocation.owner for allocation in ledger.list_allocations(tx, node=node.name)})
     yield Section("jobs", "Jobs", tuple(Link(owner) for owner in owners if owner.kind == "job"))
     yield Section("reservations", "Reservations", tuple(Link(owner) for owner in owners if owner.kind == "reservation"))

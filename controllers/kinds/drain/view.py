@@ -47,8 +47,8 @@ def keeps_machine(drain: Drain, node: Node | None) -> bool:
 
 def observe(drain: Drain, reader: FleetReader) -> DrainView:
     node = reader.by_name(Node, drain.spec.node)
-    claims = reader.allocations(node=drain.spec.node)
-    owners = {claim.owner for claim in claims if not claim.service}
+    allocations = reader.allocations(node=drain.spec.node)
+    owners = {allocation.owner for allocation in allocations if not allocation.service}
     on_node = {ref for ref in owners if ref.kind == "job"}
     recorded = {job_ref(entry.job_id, entry.project) for entry in drain.status.jobs}
     jobs = observe_jobs(on_node, recorded, reader)
@@ -62,7 +62,7 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
             [observed.job for observed in jobs if observed.job is not None and observed.on_node], reader
         ),
         termination_error="" if node is None else _termination_error(node, reader),
-        has_node_services=any(claim.service for claim in claims),
+        has_node_services=any(allocation.service for allocation in allocations),
         cordoned=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
     )
 

@@ -48,7 +48,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         seen = builder.status.dependencies_seen
         names = (other.name for other in dependencies if other.state != "missing" or other.name in seen)
         return builder.with_status(dependencies_seen=tuple(names))
-    if builder.wanted_claim is not None:
+    if builder.wanted_allocation is not None:
         builder = builder.with_status(attempt=builder.status.next_attempt)
     failed = mark_failed(builder.job, builder.status, Verdict(reason="DependencyFailed", message=_failure(blocking)))
     return changed(builder, status=failed.status).adding(events=failed.events)

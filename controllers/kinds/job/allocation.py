@@ -110,11 +110,11 @@ def gpu_index_on(node: NodeView | None, devices: Sequence[str]) -> int | None:
 
 
 def with_placement(
-    builder: DecisionBuilder, claim: Allocation, tier: str | None, reservation: TakenFrom | None
+    builder: DecisionBuilder, allocation: Allocation, tier: str | None, reservation: TakenFrom | None
 ) -> DecisionBuilder:
     """Record in the status that the desired instance has this allocation, and count a restart that was owed."""
-    restarts, node = builder.status.restarts, builder.view.fleet.node(claim.node)
-    devices = tuple(booking.device for booking in claim.devices)
+    restarts, node = builder.status.restarts, builder.view.fleet.node(allocation.node)
+    devices = tuple(booking.device for booking in allocation.devices)
     devices = () if are_planned(devices) else devices
     return builder.with_status(
         restarts=updated(restarts, at=(*restarts.at, builder.now)) if builder.status.owes_restart else restarts,
@@ -124,10 +124,10 @@ def with_placement(
         planned_at=None,
         plans=0,
         next_node=None,
-        node=claim.node,
+        node=allocation.node,
         tier=tier,
         zone=None if node is None else node.zone or None,
-        instance_id=claim.instance,
+        instance_id=allocation.instance,
         instance_key=builder.job.spec.role,
         devices=devices,
         gpu_index=gpu_index_on(node, devices),
@@ -141,7 +141,7 @@ def reservation_of(placed: Placed) -> TakenFrom | None:
     return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
 
 
-def claim_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
+def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
     job, spec, inside = builder.job, builder.job.spec, placed.inside
     amounts = placement_requests.amounts_of(spec)
     return Allocation(

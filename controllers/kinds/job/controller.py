@@ -106,17 +106,17 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         return stopping.delete(builder)
     if moves.is_between_instances(builder):
         return moves.report_gap(builder)
-    claim = builder.wanted_claim
-    if claim is not None:
-        state = builder.states[claim.instance]
+    allocation = builder.wanted_allocation
+    if allocation is not None:
+        state = builder.states[allocation.instance]
         if not isinstance(state, ENDED):
-            return running.reconcile_running(_release_abandoned_claims(builder), claim, state)
-        recovered = gang.after_end(cron.after_end(exits.after_end(builder, claim, state)))
-        if isinstance(state, NodeLost) and placement.may_return(builder, claim):
-            return placement.move_or_wait(builder, _with_ended_claims(recovered), claim)
+            return running.reconcile_running(_release_abandoned_allocations(builder), allocation, state)
+        recovered = gang.after_end(cron.after_end(exits.after_end(builder, allocation, state)))
+        if isinstance(state, NodeLost) and placement.may_return(builder, allocation):
+            return placement.move_or_wait(builder, _with_ended_allocations(recovered), allocation)
         builder = recovered
-    builder = _with_ended_claims(builder)
-    live = stopping.live_claims(builder)
+    builder = _with_ended_allocations(builder)
+    live = stopping.live_allocations(builder)
     if live:
         return stopping.wait_for_stop(builder, live)
     return placement.reconcile_unplaced(
@@ -132,7 +132,7 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     addresses.restart_on_address_change,
     reloading.advance,
     eviction.leave_failed_machine,
-    launches.claim_reported_devices,
+    launches.allocate_reported_devices,
     eviction.leave_drained_node,
     colocation.follow,
 )
@@ -162,17 +162,23 @@ CONVERGE: tuple[Step, ...] = (
 """Steps that start the desired instance, stop all others, and then fill in the status."""
 
 
-def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
+def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the allocations of ended instances that are no longer needed after a move."""
     if len(builder.view.allocations) == 1:  # the desired instance's
         return builder
     keep = builder.protected_instances
-    ended = _with_ended_claims(builder).ended_claims
-    return builder.adding(ledger_changes=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
+    ended = _with_ended_allocations(builder).ended_allocations
+    return builder.adding(
+        ledger_changes=tuple(Release(allocation.id) for allocation in ended if allocation.instance not in keep)
+    )
 
 
-def _with_ended_claims(builder: DecisionBuilder) -> DecisionBuilder:
-    """Set `ended_claims` to the allocations whose instances have ended or never started, except a move's target."""
-    claims = (claim for claim in builder.view.allocations if claim.instance != builder.move_target)
-    ended = tuple(claim for claim in claims if isinstance(builder.states[claim.instance], (*ENDED, NotStarted)))
-    return changed(builder, ended_claims=ended)
+def _with_ended_allocations(builder: DecisionBuilder) -> DecisionBuilder:
+    """Set `ended_allocations` to those whose instances have ended or never started, except a move's target."""
+    allocations = (allocation for allocation in builder.view.allocations if allocation.instance != builder.move_target)
+    ended = tuple(
+        allocation
+        for allocation in allocations
+        if isinstance(builder.states[allocation.instance], (*ENDED, NotStarted))
+    )
+    return changed(builder, ended_allocations=ended)

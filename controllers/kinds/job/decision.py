@@ -38,14 +38,16 @@ class DecisionBuilder(Builder[JobStatus]):
     facts: Facts
     states: Mapping[str, InstanceState]
     """The state of each instance that has an allocation, keyed by instance ID."""
-    ended_claims: tuple[Allocation, ...] = ()
+    ended_allocations: tuple[Allocation, ...] = ()
     """Allocations of ended instances, which are either reused for the next start or released."""
     needs_capacity: bool = False
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
         now = whole_milliseconds(facts.now)  # the precision with which a status stores instants
-        states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
+        states = {
+            allocation.instance: instances.state_of(allocation, job.spec, view, now) for allocation in view.allocations
+        }
         status = after_clock_change(job.status, facts.clock_set_at, now)
         if status.deferred is not None or status.blocker is not None or status.queue is not None:
             status = updated(status, deferred=None, blocker=None, queue=None)  # recomputed by every reconcile
@@ -61,10 +63,10 @@ class DecisionBuilder(Builder[JobStatus]):
         return self.states.get(self.wanted) if self.states else None
 
     @property
-    def wanted_claim(self) -> Allocation | None:
-        for claim in self.view.allocations:
-            if claim.instance == self.wanted:
-                return claim
+    def wanted_allocation(self) -> Allocation | None:
+        for allocation in self.view.allocations:
+            if allocation.instance == self.wanted:
+                return allocation
         return None
 
     @property
@@ -108,10 +110,10 @@ class DecisionBuilder(Builder[JobStatus]):
         """Clear the status fields that describe a placed instance."""
         return changed(self, status=without_instance(self.status))
 
-    def releasing_claims(self) -> DecisionBuilder:
+    def releasing_allocations(self) -> DecisionBuilder:
         """Release the claims of instances that have ended."""
-        released = tuple(Release(claim.id) for claim in self.ended_claims)
-        return changed(self, ledger_changes=self.ledger_changes + released, ended_claims=())
+        released = tuple(Release(allocation.id) for allocation in self.ended_allocations)
+        return changed(self, ledger_changes=self.ledger_changes + released, ended_allocations=())
 
     def report(
         self,

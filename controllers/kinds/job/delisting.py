@@ -36,20 +36,20 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     if not before and not any(user.status.ready_lists for user in builder.view.address_users):
         return builder
     keep, pending = builder.protected_instances, []
-    for claim in builder.view.allocations:
-        state = builder.states[claim.instance]
-        if claim.instance not in keep and isinstance(state, Running) and _may_wait(builder, claim, state.row):
-            builder, stop = _wait(builder, state.row, before.get(claim.instance))
+    for allocation in builder.view.allocations:
+        state = builder.states[allocation.instance]
+        if allocation.instance not in keep and isinstance(state, Running) and _may_wait(builder, allocation, state.row):
+            builder, stop = _wait(builder, state.row, before.get(allocation.instance))
             pending += [] if stop is None else [stop]
     return _pause_move(builder.with_status(pending_stops=tuple(pending)), before)
 
 
-def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> bool:
+def _may_wait(builder: DecisionBuilder, allocation: Allocation, row: Instance) -> bool:
     """Return True if the instance may be in a ready list, has no stop command yet, and is not being evicted."""
     permit = builder.status.disruption
     evicted = (
-        claim.node in builder.view.evicting
-        or claim.must_vacate(builder.now)
+        allocation.node in builder.view.evicting
+        or allocation.must_vacate(builder.now)
         or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
     )
     stop_sent = instances.parse_id(row.id).stop_key in builder.view.effects

@@ -15,22 +15,24 @@ KILL_GRACE_SECONDS = 5.0
 
 def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance with a new attempt once its reservation has ended."""
-    claim = _live_claim(builder)
-    if claim is None or not claim.must_vacate(builder.now):
+    allocation = _live_allocation(builder)
+    if allocation is None or not allocation.must_vacate(builder.now):
         return builder
     reservation = builder.status.reservation
-    end = "has ended" if reservation is None or reservation.until == claim.ends_at else "was preempted"
+    end = "has ended" if reservation is None or reservation.until == allocation.ends_at else "was preempted"
     builder = permits.override(builder, "eviction")
-    return exits.end_instance(builder, claim.node, "preempted", f"its reservation {end}, so it is leaving {claim.node}")
+    return exits.end_instance(
+        builder, allocation.node, "preempted", f"its reservation {end}, so it is leaving {allocation.node}"
+    )
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
     """Reschedule the job, without counting a restart, if the machine it is waiting for will not be ready in time."""
-    claim = _live_claim(builder)
-    problem = "" if claim is None else builder.view.node(claim.node).failed_machine
-    if claim is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
+    allocation = _live_allocation(builder)
+    problem = "" if allocation is None else builder.view.node(allocation.node).failed_machine
+    if allocation is None or not problem or not isinstance(builder.wanted_state, NotStarted | StartSent | StartUnknown):
         return builder
-    return _leave(builder, Event("JobUpdated", f"is leaving {claim.node}: {problem}", "Warning"))
+    return _leave(builder, Event("JobUpdated", f"is leaving {allocation.node}: {problem}", "Warning"))
 
 
 def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
@@ -39,33 +41,43 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     A running job is evicted when a forced drain times out. Before that, a job leaves only if it is stopped or has not
     started yet. Leaving does not count as a restart. A node service stays until its machine is terminated.
     """
-    claim = _live_claim(builder)
-    if claim is None or claim.service:
+    allocation = _live_allocation(builder)
+    if allocation is None or allocation.service:
         return builder
-    if claim.node in builder.view.evicting:
-        return exits.evict(permits.override(builder, "eviction").with_status(deferred=None), claim.node)
-    if not is_draining_node(builder, claim.node):
+    if allocation.node in builder.view.evicting:
+        return exits.evict(permits.override(builder, "eviction").with_status(deferred=None), allocation.node)
+    if not is_draining_node(builder, allocation.node):
         return builder
     if not builder.job.spec.active:
         builder, granted = permits.acquire(builder, Request("move", Urgency.IMMEDIATE))
-        event = Event("JobUpdated", f"is stopped and is leaving {claim.node}, which is draining")
+        event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
         return _leave(builder, event) if granted else builder
-    is_booting = bool(builder.view.node(claim.node).machine)  # start attempts cannot have reached it
+    is_booting = bool(builder.view.node(allocation.node).machine)  # start attempts cannot have reached it
     if isinstance(builder.wanted_state, StartSent) and (is_booting or not may_have_started(builder.wanted_state)):
-        return _leave(builder, Event("JobUpdated", f"has not started and is leaving {claim.node}, which is draining"))
+        return _leave(
+            builder, Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
+        )
     return builder
 
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the instances to kill because they have not stopped within the grace period after a forced drain."""
     overdue_nodes = {node for node, ended in builder.view.evicting.items() if builder.now >= ended + KILL_GRACE_SECONDS}
-    remaining = (claim for claim in builder.view.allocations if claim.node in overdue_nodes and not claim.service)
-    return frozenset(claim.instance for claim in remaining)
+    remaining = (
+        allocation
+        for allocation in builder.view.allocations
+        if allocation.node in overdue_nodes and not allocation.service
+    )
+    return frozenset(allocation.instance for allocation in remaining)
 
 
-def _live_claim(builder: DecisionBuilder) -> Allocation | None:
-    claim = builder.wanted_claim
-    return None if claim is None or builder.job.deleting or isinstance(builder.states[claim.instance], ENDED) else claim
+def _live_allocation(builder: DecisionBuilder) -> Allocation | None:
+    allocation = builder.wanted_allocation
+    return (
+        None
+        if allocation is None or builder.job.deleting or isinstance(builder.states[allocation.instance], ENDED)
+        else allocation
+    )
 
 
 def _leave(builder: DecisionBuilder, event: Event) -> DecisionBuilder:

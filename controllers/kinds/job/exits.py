@@ -18,18 +18,18 @@ SERVER_CAUSES: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclai
 """Exit causes that are determined by the server. They take precedence over what the agent reports later."""
 
 
-def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:
+def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceState) -> DecisionBuilder:
     """Recover from the desired instance's exit. `state` must be one of `ENDED`."""
     if isinstance(state, StartRefused):
-        image = builder.view.image_of_new_instance(claim.node, builder.now)
+        image = builder.view.image_of_new_instance(allocation.node, builder.now)
         return _apply_recovery(
             builder, restart_policy.after_refusal(builder.job, builder.status, state.record, builder.now, image)
         )
-    end = _observed_end(builder, claim.node, state)
+    end = _observed_end(builder, allocation.node, state)
     if isinstance(state, Exited):
         builder = builder.with_status(ever_ran=True)
     if (end.exit.cause, end.exit.code) == ("exited", 0) and builder.job.spec.keeps_data:
-        builder = builder.with_status(data_node=claim.node)  # a short run may never have been ready
+        builder = builder.with_status(data_node=allocation.node)  # a short run may never have been ready
     return _recover(builder.without_instance(), end)
 
 
@@ -59,18 +59,18 @@ def find_breaking_job(builder: DecisionBuilder) -> Job | None:
 
 
 def _is_about_to_fail(builder: DecisionBuilder) -> bool:
-    job, view, claim = builder.job, builder.view, builder.wanted_claim
-    if claim is None or job.spec.schedule is not None or job.status.migration is not None:
+    job, view, allocation = builder.job, builder.view, builder.wanted_allocation
+    if allocation is None or job.spec.schedule is not None or job.status.migration is not None:
         return False
-    state = builder.states[claim.instance]
+    state = builder.states[allocation.instance]
     if isinstance(state, ENDED):
-        return after_end(builder, claim, state).status.verdict is not None
-    return claim.node in view.evicting and evict(builder, claim.node).status.verdict is not None
+        return after_end(builder, allocation, state).status.verdict is not None
+    return allocation.node in view.evicting and evict(builder, allocation.node).status.verdict is not None
 
 
 def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
     """Record the exit of an instance that was stopped on request."""
-    rows = (builder.view.instance(claim.instance) for claim in builder.ended_claims)
+    rows = (builder.view.instance(allocation.instance) for allocation in builder.ended_allocations)
     exits = [LastExit.of(row) for row in rows if row is not None and not row.alive]
     recorded = builder.status.last_exit
     if recorded is not None and recorded.cause in SERVER_CAUSES:

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.job import Verdict
 
 def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
-    idle = builder.releasing_claims().without_instance().with_status(waiting_since=None)
+    idle = builder.releasing_allocations().without_instance().with_status(waiting_since=None)
     spec, status = builder.job.spec, builder.status
     if (verdict := status.verdict) is not None:
         return _failed(idle, verdict)
@@ -74,10 +74,14 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     """
     refused = builder.status.excluded_cause == "refused"
     unusable_nodes = {
-        c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_draining_node(builder, c.node)
+        c.node
+        for c in builder.ended_allocations
+        if builder.view.node(c.node).silent or is_draining_node(builder, c.node)
     }
-    retained = [claim for claim in builder.ended_claims if not refused and claim.node not in unusable_nodes]
-    released = tuple(Release(claim.id) for claim in builder.ended_claims if claim not in retained)
+    retained = [
+        allocation for allocation in builder.ended_allocations if not refused and allocation.node not in unusable_nodes
+    ]
+    released = tuple(Release(allocation.id) for allocation in builder.ended_allocations if allocation not in retained)
     node = retained[0].node if retained else None
     waiting = builder.adding(ledger_changes=released).without_instance()
     looping = builder.status.consecutive_failures > 1

@@ -100,18 +100,18 @@ ENDED = (StartRefused, Exited, Missing, NodeLost)
 """States in which no process remains, so the allocation can be released."""
 
 
-def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
+def state_of(allocation: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
     """Return the instance's state. The agent's report takes precedence over the effect's outcome."""
-    row = view.instance(claim.instance)
+    row = view.instance(allocation.instance)
     if row is not None and not row.alive:
         return Exited(row) if spec.gang_size is None else _state_of_exited_member(row, view)
-    key = parse_id(claim.instance)
-    start = start_of(view, claim.instance)
+    key = parse_id(allocation.instance)
+    start = start_of(view, allocation.instance)
     if start is None and row is None:
         return NotStarted()
     if row is None and start is not None and start.state == "rejected":
         return StartRefused(start)
-    if is_lost_with_node(view.node(claim.node), spec, start):
+    if is_lost_with_node(view.node(allocation.node), spec, start):
         return NodeLost()
     if row is not None:
         return Running(row)

@@ -102,27 +102,31 @@ def wait_for_devices(builder: DecisionBuilder, node: str, *, cite: Event | None 
     return builder.report(ready, placed_on=node, cite=cite)
 
 
-def has_reported_devices(builder: DecisionBuilder, claim: Allocation) -> bool:
+def has_reported_devices(builder: DecisionBuilder, allocation: Allocation) -> bool:
     """Return True if the allocation refers to planned devices that the node has since replaced with real ones."""
-    node = builder.view.fleet.node(claim.node)
-    if node is None or not are_planned(booking.device for booking in claim.devices):
+    node = builder.view.fleet.node(allocation.node)
+    if node is None or not are_planned(booking.device for booking in allocation.devices):
         return False
     return node.board is None or not are_planned(node.board.ids)
 
 
-def claim_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
+def allocate_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
     """Reschedule the job once its new machine reports its actual devices. The job stays if they meet its needs."""
-    claim = builder.wanted_claim
-    if claim is None or not isinstance(builder.wanted_state, NotStarted) or not has_reported_devices(builder, claim):
+    allocation = builder.wanted_allocation
+    if (
+        allocation is None
+        or not isinstance(builder.wanted_state, NotStarted)
+        or not has_reported_devices(builder, allocation)
+    ):
         return builder
-    node, pool = builder.view.fleet.node(claim.node), builder.view.pool
+    node, pool = builder.view.fleet.node(allocation.node), builder.view.pool
     if node is None or pool is None:
         return builder
     policy = builder.view.provisioner(pool).policy
     tier = next((tier for tier in policy.tiers if tier.name == node.tier), None)
-    with builder.view.fleet.without([claim.id]) as fleet:
+    with builder.view.fleet.without([allocation.id]) as fleet:
         request = placement_request(builder.job, builder.status, builder.view, fleet, now=builder.now)
-        reported_node = fleet.node(claim.node)
+        reported_node = fleet.node(allocation.node)
         rejection = (
             first_rejection(request, reported_node, context_of(request, fleet, tier))
             if reported_node is not None and tier

@@ -102,9 +102,13 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     moving = move is not None and not move.is_finished and move_phases.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:
         return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
-    disrupted = next((claim for claim in builder.view.allocations if claim.instance == permit.instance), None)
-    claim = builder.wanted_claim or disrupted  # `status.node` may belong to an older instance that is still stopping
-    node = status.node if claim is None else claim.node
+    disrupted = next(
+        (allocation for allocation in builder.view.allocations if allocation.instance == permit.instance), None
+    )
+    allocation = (
+        builder.wanted_allocation or disrupted
+    )  # `status.node` may belong to an older instance that is still stopping
+    node = status.node if allocation is None else allocation.node
     if builder.now >= permit.deadline or (node is not None and builder.view.node(node).lost):
         return False
     if builder.job.deleting:

@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.kinds.job import instances, launches, messages, queueing, reservation_wait, running, shared_node
 from rmctl.controllers.kinds.job.allocation import (
     RECORDED_FIELDS,
-    claim_for,
+    allocation_for,
     placement_event,
     placement_request,
     reservation_of,
@@ -123,7 +123,7 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return waiting
     if schedule is not None:
         return schedule(_without_lost_data(builder), pool)
-    if builder.job.is_held_back and not builder.ended_claims:
+    if builder.job.is_held_back and not builder.ended_allocations:
         return join_backlog(builder)
     placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
@@ -137,13 +137,13 @@ def join_backlog(builder: DecisionBuilder) -> DecisionBuilder:
     return _pending(builder).report(ready, next_reconcile=builder.now)
 
 
-def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
+def may_return(builder: DecisionBuilder, allocation: Allocation) -> bool:
     """Return True if the instance on a lost node may still be running, and could be kept if the node comes back.
 
     This is False with `onDisconnect: stop`, because the instance has stopped by now. It is also False if an operator
     has abandoned the node, if its machine is being terminated, or if the rest of its gang has to stop anyway.
     """
-    node, spec = builder.view.node(claim.node), builder.job.spec
+    node, spec = builder.view.node(allocation.node), builder.job.spec
     return (
         spec.on_disconnect == "replace"
         and spec.gang_size is None
@@ -152,12 +152,14 @@ def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
     )
 
 
-def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
+def move_or_wait(
+    builder: DecisionBuilder, without_allocation: DecisionBuilder, allocation: Allocation
+) -> DecisionBuilder:
     """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may come back.
 
     `without_claim` is the state that the builder would be in if that instance were abandoned.
     """
-    unplaced = reconcile_unplaced(without_claim)
+    unplaced = reconcile_unplaced(without_allocation)
     if not unplaced.needs_capacity:
         return unplaced
     newly_pending, pending = builder.status.phase != "pending", unplaced.status
@@ -166,7 +168,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
             name: getattr(pending, name)
             for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "queue", "node")
         },
-        instance_id=claim.instance,
+        instance_id=allocation.instance,
         observed_generation=pending.observed_generation,
     )
     events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
@@ -194,7 +196,7 @@ def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
-    return any(claim.must_vacate(builder.now) for claim in builder.ended_claims)
+    return any(allocation.must_vacate(builder.now) for allocation in builder.ended_allocations)
 
 
 def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
@@ -249,8 +251,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     provisioner = unlimited.for_job(builder.job, status, builder.now)
     policy = provisioner.policy
     departure = colocation.plan_departure(builder, policy)
-    left_behind = dict.fromkeys((*departure.claims, *shared_node.stale_claims(builder)))
-    without = [*(claim.id for claim in builder.ended_claims), *left_behind]
+    left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
+    without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
@@ -344,7 +346,11 @@ def _preferred_node(builder: DecisionBuilder) -> str | None:
     This is the node that was launched for the job and has just reported its GPUs or, failing that, the node that has
     already pulled the job's image.
     """
-    booted = (claim.node for claim in builder.ended_claims if launches.has_reported_devices(builder, claim))
+    booted = (
+        allocation.node
+        for allocation in builder.ended_allocations
+        if launches.has_reported_devices(builder, allocation)
+    )
     return next(booted, builder.status.next_node)
 
 
@@ -469,10 +475,10 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     assert placement is not None
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
-    claim, event = claim_for(builder, placement, str(instance)), placement_event(placement, payload)
-    placed = with_placement(builder.releasing_claims(), claim, placement.tier, reservation_of(placement))
+    allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
+    placed = with_placement(builder.releasing_allocations(), allocation, placement.tier, reservation_of(placement))
     placed = placed.adding(
-        ledger_changes=(Reserve(claim, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder)
+        ledger_changes=(Reserve(allocation, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder)
     )
     return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
@@ -552,7 +558,7 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
 def _pending(builder: DecisionBuilder) -> DecisionBuilder:
     since = builder.status.waiting_since
     return (
-        builder.releasing_claims()
+        builder.releasing_allocations()
         .without_instance()
         .with_status(phase="pending", waiting_since=builder.now if since is None else since)
     )

@@ -54,7 +54,7 @@ def held_claims(builder: DecisionBuilder) -> list[Claim]:
     turn, view, spec = builder.view.turn, builder.view, builder.job.spec
     if turn is None or not turn.ahead:
         return []
-    is_restarting = bool(builder.ended_claims) and builder.job.status.waiting_since is None
+    is_restarting = bool(builder.ended_allocations) and builder.job.status.waiting_since is None
     group = (other.job for other in view.siblings if other.job.spec.job_name in spec.co_locate_with)
     is_following = any(sibling.spec.role == spec.role and view.fleet.nodes_of(sibling.owner) for sibling in group)
     return [] if is_restarting or is_following else turn.held_claims()
@@ -72,7 +72,7 @@ def _check(
     turn = builder.view.turn
     if turn is None:
         return None
-    replaced = total_demand(map(claim_of, builder.ended_claims), fleet)
+    replaced = total_demand(map(claim_of, builder.ended_allocations), fleet)
     inside = None if placed is None else placed.reservation
     if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
         # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
@@ -85,10 +85,10 @@ def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, 
 
     `fleet` must exclude the running instance.
     """
-    turn, claim = builder.view.turn, builder.wanted_claim
-    if turn is None or claim is None:
+    turn, allocation = builder.view.turn, builder.wanted_allocation
+    if turn is None or allocation is None:
         return ""
-    replaced = total_demand([claim_of(claim)], fleet)
+    replaced = total_demand([claim_of(allocation)], fleet)
     inside = None if placed is None else placed.reservation
     resource = turn.exceeded_limit(request, demand_of([request]), fleet, inside=inside, replaced=replaced)
     return "" if resource is None else describe_limit(turn.project, resource, turn.limits[resource])

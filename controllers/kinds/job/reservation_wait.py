@@ -27,7 +27,7 @@ def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     of a gang that is restarting, because the capacity that the other members retain could block the reservation.
     """
     job, now = builder.job, builder.now
-    if not builder.view.unbooked or builder.ended_claims or is_restarting(job.spec, builder.status):
+    if not builder.view.unbooked or builder.ended_allocations or is_restarting(job.spec, builder.status):
         return None
     members = ranks.other_members(builder) if ranks.is_member(builder) else ()
     if any(member.status.owes_restart or member.status.node for member in members):

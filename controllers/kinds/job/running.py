@@ -35,30 +35,30 @@ UNKNOWN_OUTCOME_TIMEOUT_SECONDS = 60.0
 """How long a start's outcome may remain unknown on a responsive node before operator action is required."""
 
 
-def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:
+def reconcile_running(builder: DecisionBuilder, allocation: Allocation, state: InstanceState) -> DecisionBuilder:
     """Start or track the desired instance. `state` is NotStarted, StartSent, StartUnknown or Running."""
-    current_key = builder.status.instance_key if builder.status.instance_id == claim.instance else None
+    current_key = builder.status.instance_key if builder.status.instance_id == allocation.instance else None
     builder = builder.with_status(
-        node=claim.node,
-        instance_id=claim.instance,
+        node=allocation.node,
+        instance_id=allocation.instance,
         instance_key=current_key or builder.job.spec.role,
-        reservation=_reservation(builder, claim),
+        reservation=_reservation(builder, allocation),
         waiting_since=None,
         planned_at=None,
         plans=0,
     )
-    if _has_launched_node_connected(builder, claim.node):
+    if _has_launched_node_connected(builder, allocation.node):
         builder = builder.with_status(restarts=builder.status.restarts.model_copy(update={"at": ()}))
-    builder = builder.requeue_at(claim.reserved_until)
+    builder = builder.requeue_at(allocation.reserved_until)
     match state:
         case Running(row=row):
-            return _report_instance(builder, claim, row)
+            return _report_instance(builder, allocation, row)
         case StartUnknown(record=record):
-            return _wait_for_outcome(builder, claim, record)
+            return _wait_for_outcome(builder, allocation, record)
         case StartSent(record=record):
-            return _wait_for_start(builder, claim, record)
+            return _wait_for_start(builder, allocation, record)
         case _:
-            return _start(builder, claim)
+            return _start(builder, allocation)
 
 
 def _has_launched_node_connected(builder: DecisionBuilder, name: str) -> bool:
@@ -73,34 +73,38 @@ def _has_launched_node_connected(builder: DecisionBuilder, name: str) -> bool:
     return node.connected and not node.machine and view is not None and view.spare is None
 
 
-def _reservation(builder: DecisionBuilder, claim: Allocation) -> TakenFrom | None:
+def _reservation(builder: DecisionBuilder, allocation: Allocation) -> TakenFrom | None:
     """Return the allocation's reservation with its current end time, which may have changed."""
     recorded = builder.status.reservation
-    if claim.inside is None or recorded is None:
+    if allocation.inside is None or recorded is None:
         return None
-    return recorded if recorded.until == claim.ends_at else recorded.model_copy(update={"until": claim.ends_at})
+    return (
+        recorded if recorded.until == allocation.ends_at else recorded.model_copy(update={"until": allocation.ends_at})
+    )
 
 
-def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
+def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     """Issue the start command when it is due, or release the allocation if the job must no longer start there.
 
     Releasing the allocation also advances the attempt number, because a launched node's name may be derived from it.
     """
-    spec, node = builder.job.spec, claim.node
+    spec, node = builder.job.spec, allocation.node
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
-        return _release(builder, claim, cause, builder.now)
+        return _release(builder, allocation, cause, builder.now)
     if misplacement := shared_node.describe_misplacement(builder, node):
-        return _release(builder, claim, misplacement, builder.now + shared_node.RECHECK_SECONDS)
+        return _release(builder, allocation, misplacement, builder.now + shared_node.RECHECK_SECONDS)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
-    return issue_start(builder, node, [booking.device for booking in claim.devices], builder.status)
+    return issue_start(builder, node, [booking.device for booking in allocation.devices], builder.status)
 
 
-def _release(builder: DecisionBuilder, claim: Allocation, cause: str, retry_at: float) -> DecisionBuilder:
-    released = builder.with_status(attempt=builder.status.next_attempt).adding(ledger_changes=(Release(claim.id),))
-    return released.report(_starting(f"is releasing its capacity on {claim.node}: {cause}"), next_reconcile=retry_at)
+def _release(builder: DecisionBuilder, allocation: Allocation, cause: str, retry_at: float) -> DecisionBuilder:
+    released = builder.with_status(attempt=builder.status.next_attempt).adding(ledger_changes=(Release(allocation.id),))
+    return released.report(
+        _starting(f"is releasing its capacity on {allocation.node}: {cause}"), next_reconcile=retry_at
+    )
 
 
 def issue_start(
@@ -139,47 +143,47 @@ def issue_start(
     )
 
 
-def _wait_for_start(builder: DecisionBuilder, claim: Allocation, start: EffectRecord) -> DecisionBuilder:
-    machine = builder.view.node(claim.node).machine
+def _wait_for_start(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:
+    machine = builder.view.node(allocation.node).machine
     if machine:
-        booting = condition("Ready", False, "Provisioning", f"is waiting for {claim.node}: {machine} is starting")
-        return builder.with_status(phase="starting").report(booting, placed_on=claim.node)
+        booting = condition("Ready", False, "Provisioning", f"is waiting for {allocation.node}: {machine} is starting")
+        return builder.with_status(phase="starting").report(booting, placed_on=allocation.node)
     delay = f": {start.error}" if start.error and start.state == "pending" else ""
     if delay and start.error:
         builder = builder.blocked_by("StartFailed" if start.code else "StartDelayed", start.error)
-    ready = silent_condition(builder, claim.instance, claim.node, "is starting on")
+    ready = silent_condition(builder, allocation.instance, allocation.node, "is starting on")
     return builder.with_status(phase="starting").report(
-        ready or _starting(f"is starting on {claim.node}{delay}"),
-        placed_on=claim.node,
+        ready or _starting(f"is starting on {allocation.node}{delay}"),
+        placed_on=allocation.node,
         next_reconcile=next_start_check(start, builder.now),
     )
 
 
-def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: EffectRecord) -> DecisionBuilder:
+def _wait_for_outcome(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:
     builder = builder.with_status(phase="starting")
-    silent = silent_condition(builder, claim.instance, claim.node, "is starting on")
+    silent = silent_condition(builder, allocation.instance, allocation.node, "is starting on")
     if silent is not None:
-        return builder.report(silent, placed_on=claim.node)
+        return builder.report(silent, placed_on=allocation.node)
     error = f": {start.error}" if start.error else ""
-    message = f"may have started on {claim.node}: the outcome of effect {start.key} is unknown{error}"
+    message = f"may have started on {allocation.node}: the outcome of effect {start.key} is unknown{error}"
     command = f"rmctl effects resolve {builder.job.uid}:{start.key} --reason WHY"
-    remedy = f"run `{command}` with `--adopt {claim.instance}` if it started, or with `--absent` if not"
+    remedy = f"run `{command}` with `--adopt {allocation.instance}` if it started, or with `--absent` if not"
     stalls_at = (start.started_at or start.created_at) + UNKNOWN_OUTCOME_TIMEOUT_SECONDS
     stuck = builder.now >= stalls_at
     builder = builder.blocked_by("EffectUnknown", message)
     return builder.report(
         condition("Ready", False, "EffectUnknown", message),
-        placed_on=claim.node,
-        stalled=("EffectUnknown", f"{message}. Check {claim.node}, then {remedy}") if stuck else None,
+        placed_on=allocation.node,
+        stalled=("EffectUnknown", f"{message}. Check {allocation.node}, then {remedy}") if stuck else None,
         next_reconcile=None if stuck else stalls_at,
     )
 
 
-def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance) -> DecisionBuilder:
-    node = builder.view.node(claim.node)
-    node_view = builder.view.fleet.node(claim.node)
+def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Instance) -> DecisionBuilder:
+    node = builder.view.node(allocation.node)
+    node_view = builder.view.fleet.node(allocation.node)
     is_running = row.state in ("running", "ready")
-    builder = launches.trust_image(builder, claim.node) if is_running else builder
+    builder = launches.trust_image(builder, allocation.node) if is_running else builder
     builder = builder.with_status(
         phase="running" if is_running else "stopping" if row.state == "stopping" else "starting",
         zone=node.zone or None,
@@ -196,20 +200,22 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         ever_ran=builder.status.ever_ran or is_running,
     )
     if builder.job.spec.keeps_data and row.state == "ready" and not builder.outdated:
-        builder = builder.with_status(data_node=claim.node)
+        builder = builder.with_status(data_node=allocation.node)
     if (
         row.state == "ready"
         and row.ready_at is not None
         and builder.job.status.ready_at != whole_milliseconds(row.ready_at)
     ):
         event = Event("JobUpdated", _became_ready(row))
-        builder = builder.adding(events=(event,), enqueue=colocation.jobs_to_follow(builder, claim.node))
+        builder = builder.adding(events=(event,), enqueue=colocation.jobs_to_follow(builder, allocation.node))
     if row.state == "running" and row.not_ready_detail:
         builder = builder.blocked_by("StartDelayed", row.not_ready_detail)
     if is_running and node.silent:
-        builder = builder.blocked_by("NodeSilent", describe_silence(builder, claim.instance, claim.node))
-    silent = silent_condition(builder, claim.instance, claim.node, "is running on" if is_running else "is starting on")
-    return builder.report(silent or _ready(builder.job, row, claim.node), placed_on=claim.node)
+        builder = builder.blocked_by("NodeSilent", describe_silence(builder, allocation.instance, allocation.node))
+    silent = silent_condition(
+        builder, allocation.instance, allocation.node, "is running on" if is_running else "is starting on"
+    )
+    return builder.report(silent or _ready(builder.job, row, allocation.node), placed_on=allocation.node)
 
 
 def _ready(job: Job, row: Instance, node: str) -> Condition:

@@ -48,17 +48,19 @@ def track_data(builder: DecisionBuilder) -> DecisionBuilder:
     if node is not None:
         is_gone = node == spec.data_node and builder.view.node(node).abandoned
         return builder.with_status(data_node=None) if is_gone else builder
-    used = next((claim.node for claim in builder.view.allocations if _has_stored_data(builder, claim)), None)
+    used = next(
+        (allocation.node for allocation in builder.view.allocations if _has_stored_data(builder, allocation)), None
+    )
     return builder if used is None else builder.with_status(data_node=used)
 
 
-def _has_stored_data(builder: DecisionBuilder, claim: Allocation) -> bool:
-    row = builder.view.instance(claim.instance)
-    if row is None or row.started_at is None or builder.view.node(claim.node).abandoned:
+def _has_stored_data(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    row = builder.view.instance(allocation.instance)
+    if row is None or row.started_at is None or builder.view.node(allocation.node).abandoned:
         return False
-    if not builder.job.spec.keeps_data or (claim.instance == builder.wanted and not builder.outdated):
+    if not builder.job.spec.keeps_data or (allocation.instance == builder.wanted and not builder.outdated):
         return builder.job.spec.keeps_data
-    start = start_of(builder.view, claim.instance)
+    start = start_of(builder.view, allocation.instance)
     return start is not None and JobSpec.model_validate(start.request["spec"]).keeps_data
 
 
@@ -74,7 +76,7 @@ def _replica_peers(builder: DecisionBuilder) -> list[Job]:
     return co_located(builder.job, builder.view.sibling_jobs) if builder.job.spec.shares_replica else []
 
 
-def stale_claims(builder: DecisionBuilder) -> list[str]:
+def stale_allocations(builder: DecisionBuilder) -> list[str]:
     """Return the other jobs' allocations that must not attract this job, because those jobs will follow the replica.
 
     These are the allocations on a lost node, and those of instances that predate the shared network or volume.

@@ -61,15 +61,15 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
     view = builder.view
     stops: list[Effect] = []
     cancel: list[str] = []
-    for claim in view.allocations:
-        state = builder.states[claim.instance]
-        start = start_of(view, claim.instance)
+    for allocation in view.allocations:
+        state = builder.states[allocation.instance]
+        start = start_of(view, allocation.instance)
         open_start = start is not None and not (start.final or start.cancelled)
-        if start is not None and open_start and (isinstance(state, NodeLost) or claim.instance not in keep):
+        if start is not None and open_start and (isinstance(state, NodeLost) or allocation.instance not in keep):
             cancel.append(start.key)
         started = isinstance(state, Running) or (isinstance(state, StartSent) and start and start.final)
-        if claim.instance not in keep and started:
-            stops += _stop(builder, claim.instance, claim.node, kill=claim.instance in kill)
+        if allocation.instance not in keep and started:
+            stops += _stop(builder, allocation.instance, allocation.node, kill=allocation.instance in kill)
     for row in unwanted_instances(view):
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
@@ -107,16 +107,16 @@ def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
 
 def unwanted_instances(view: JobView) -> list[Instance]:
     """Return live instances without an allocation, such as old instances on a lost node that came back."""
-    claimed = {claim.instance for claim in view.allocations}
-    return [row for row in view.instances if row.alive and row.id not in claimed]
+    allocated = {allocation.instance for allocation in view.allocations}
+    return [row for row in view.instances if row.alive and row.id not in allocated]
 
 
-def live_claims(builder: DecisionBuilder) -> list[LiveInstance]:
+def live_allocations(builder: DecisionBuilder) -> list[LiveInstance]:
     """Return the instances that hold capacity and may be alive."""
     return [
-        LiveInstance(claim.instance, claim.node)
-        for claim in builder.view.allocations
-        if not isinstance(builder.states[claim.instance], (*ENDED, NotStarted))
+        LiveInstance(allocation.instance, allocation.node)
+        for allocation in builder.view.allocations
+        if not isinstance(builder.states[allocation.instance], (*ENDED, NotStarted))
     ]
 
 
@@ -137,7 +137,7 @@ def blocking_instances(builder: DecisionBuilder) -> list[LiveInstance]:
 def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
     """Report the first older instance that is still stopping. The next instance starts once all have ended."""
     instance, node = live[0]
-    builder = builder.releasing_claims().with_status(phase="stopping", node=node, instance_id=instance)
+    builder = builder.releasing_allocations().with_status(phase="stopping", node=node, instance_id=instance)
     if builder.view.node(node).silent:
         ready = condition("Ready", None, "NodeSilent", f"is stopping on {node}{_silent_node(builder, live[0])}")
     else:
@@ -150,12 +150,12 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     """Stop every instance, wait until all have ended, release their capacity, then remove the finalizer."""
     view = builder.view
     ended = tuple(c for c in view.allocations if isinstance(builder.states[c.instance], (*ENDED, NotStarted)))
-    holders = live_claims(builder)
+    holders = live_allocations(builder)
     unallocated = [
         LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_lost_with_node(builder, row)
     ]
     live = holders + unallocated
-    builder = changed(builder, ended_claims=ended).releasing_claims()
+    builder = changed(builder, ended_allocations=ended).releasing_allocations()
     if not live:
         return _deleted(builder)
     node = live[0].node
@@ -221,10 +221,10 @@ def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float
     view = builder.view
     due: list[float | None] = []
     released = {change.allocation_id for change in builder.ledger_changes if isinstance(change, Release)}
-    claimed = {claim.instance for claim in view.allocations if claim.id not in released}
+    allocated = {allocation.instance for allocation in view.allocations if allocation.id not in released}
     for instance, node in live:
         state = builder.states.get(instance)
-        if instance not in claimed and not view.node(node).connected:
+        if instance not in allocated and not view.node(node).connected:
             due.append(builder.now + DISCONNECTED_CHECK_SECONDS)
         if node in view.evicting:
             due.append(builder.now + EVICTION_CHECK_SECONDS)

@@ -195,16 +195,16 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
 
     If a cloud instance has to be launched first, the node is None and the message is empty.
     """
-    job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
+    job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
     assert view.pool is not None
-    assert claim is not None
+    assert allocation is not None
     lacking = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     policy = view.provisioner(view.pool).policy
-    leaving = [*_claims_being_replaced(builder), *_claims_of_followers(builder, claim.node)]
+    leaving = [*_allocations_being_replaced(builder), *_allocations_of_followers(builder, allocation.node)]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
-        pinned = changed(request, pin=request.pin or preferred or claim.node)
+        pinned = changed(request, pin=request.pin or preferred or allocation.node)
         result = place(pinned, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
@@ -219,7 +219,7 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
     return None, str(summary(result, policy.ranking).to_dict()["sentence"]) + launches
 
 
-def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
+def _allocations_being_replaced(builder: DecisionBuilder) -> list[str]:
     """Return the IDs of the allocations of siblings that the same change removes or restarts.
 
     Placement treats them as free, so that two entries can swap ports. Jobs in this job's own entry restart one after
@@ -239,7 +239,7 @@ def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
     ]
 
 
-def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
+def _allocations_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
     """Return the allocations of co-located jobs that a drain will move once this job has stopped.
 
     Placement ignores these allocations, since the jobs would otherwise wait for each other forever.
@@ -253,9 +253,9 @@ def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
 
 def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
     """Begin a run of the new spec. `node` is the preferred node because it has the image, or None for any node."""
-    job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
-    if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
-        builder = cron.after_end(exits.after_end(builder, claim, state))  # so the finished run is not repeated
+    job, allocation, state = builder.job, builder.wanted_allocation, builder.wanted_state
+    if job.spec.runs_to_completion and allocation is not None and isinstance(state, ENDED):
+        builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
     status, size = builder.status, job.spec.gang_size
     new_run = updated(
         with_new_run(job, status),

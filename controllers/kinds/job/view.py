@@ -303,7 +303,9 @@ def _node_names(
     job: Job, allocations: Sequence[Allocation], instances: Sequence[Instance], effects: Mapping[str, EffectRecord]
 ) -> set[str]:
     """Return the nodes that may hold an instance of the job, or its volumes."""
-    names = {claim.node for claim in allocations} | {instance.node for instance in instances if instance.alive}
+    names = {allocation.node for allocation in allocations} | {
+        instance.node for instance in instances if instance.alive
+    }
     if job.spec.on_disconnect != "replace":
         names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
     return names.union(filter(None, (job.status.data_node, job.spec.data_node)))

@@ -125,7 +125,7 @@ def after_missing_gpus(
 
 
 def after_overstatement(
-    node: Node, shape: InstanceShape | None, claims: Sequence[Allocation], inventory: Inventory, now: float
+    node: Node, shape: InstanceShape | None, allocations: Sequence[Allocation], inventory: Inventory, now: float
 ) -> tuple[LaunchBackoff, ...]:
     """Avoid a type if a newly connected instance is too small for a job that it was launched for.
 
@@ -140,10 +140,10 @@ def after_overstatement(
             "vCPU",
             shape.total_capacity,
             inventory.capacity_milli / 1000,
-            [a.capacity_milli / 1000 for a in claims],
+            [a.capacity_milli / 1000 for a in allocations],
         ),
-        ("cores", "cores", shape.total_cores, inventory.cores, [a.cores for a in claims]),
-        ("memory", "MiB of memory", shape.memory_mib, inventory.memory_mib, [a.memory_mib for a in claims]),
+        ("cores", "cores", shape.total_cores, inventory.cores, [a.cores for a in allocations]),
+        ("memory", "MiB of memory", shape.memory_mib, inventory.memory_mib, [a.memory_mib for a in allocations]),
     ):
         if actual < declared and max(claimed, default=before.get(name, 0.0)) > actual:
             reason = f"{shape.instance_type} declares {declared:g} {unit}, but the instance has {actual:g}"

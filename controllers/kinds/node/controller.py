@@ -155,17 +155,17 @@ def check_health(builder: DecisionBuilder) -> DecisionBuilder:
 
 def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
     """Publish the node's capacity and healthy devices to the ledger, and total the allocations on them."""
-    node, view, now, claims = builder.node, builder.view, builder.now, builder.view.allocations
+    node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.allocations
     devices, recovering, next_check = capacity.devices_for_placement(
         view.facts, view.devices, node.status, view.pool_spec, now
     )
     report = health.devices_condition(node, devices, recovering)
     builder = builder.with_status(
-        capacity=capacity.amounts(node.spec, view.facts, claims, now, machine.shape_of(node, view.pool_spec)),
-        gpus=capacity.gpus(devices, claims, now),
+        capacity=capacity.amounts(node.spec, view.facts, allocations, now, machine.shape_of(node, view.pool_spec)),
+        gpus=capacity.gpus(devices, allocations, now),
         devices_well_since=recovering,
-        ports=tuple(sorted({port for claim in claims for port in claim.ports})),
-        jobs=_job_names(claims),
+        ports=tuple(sorted({port for allocation in allocations for port in allocation.ports})),
+        jobs=_job_names(allocations),
     ).adding(
         changes=(
             *map(Avoid, _undersized_backoffs(node, view, devices, now)),
@@ -173,25 +173,25 @@ def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
         ),
         events=_device_events(node, report),
     )
-    return builder.reporting(report).requeue_at(next_check, capacity.next_booking_change(claims, now))
+    return builder.reporting(report).requeue_at(next_check, capacity.next_booking_change(allocations, now))
 
 
 def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
-    node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
+    node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
     single_use = termination.single_use_job(node, view.single_use)
     reclaimed = view.interruption is not None or machine.is_launch_rejected(view.effects)
     after_loss = termination.after_loss(
-        node, builder.liveness.lost_at, claims, view.keep_lost_seconds, now, reclaimed=reclaimed
+        node, builder.liveness.lost_at, allocations, view.keep_lost_seconds, now, reclaimed=reclaimed
     )
     terminate = (
-        termination.after_single_use(node, single_use, claims, now)
-        or termination.after_drain(node, view.drain, claims, now)
+        termination.after_single_use(node, single_use, allocations, now)
+        or termination.after_drain(node, view.drain, allocations, now)
         or (None if builder.launch is None else builder.launch.terminate)
         or after_loss
         or termination.after_deletion(node, now)
     )
-    if claims and (terminate is not None or builder.liveness.phase == "terminated"):
+    if allocations and (terminate is not None or builder.liveness.phase == "terminated"):
         builder = builder.requeue_at(now + termination.JOB_CHECK_SECONDS)
         if not _drain_ends_jobs(builder):
             terminate = node.status.terminate
@@ -243,14 +243,16 @@ def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
 
 def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
     """Drain a node that is being deleted, or whose instance has been idle for too long and holds no volumes."""
-    node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
-    in_use = bool(claims) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
+    node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
+    in_use = (
+        bool(allocations) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
+    )
     since = termination.idle_since(node, now, unused=builder.liveness.phase == "running" and not in_use)
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
     if expired and view.volume_owners:
         builder = builder.reporting(retained_volumes.node_condition(node, view.volume_owners))
-    drains = termination.drains(node, view.drain, claims, idle=expired and not view.volume_owners)
+    drains = termination.drains(node, view.drain, allocations, idle=expired and not view.volume_owners)
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
 
@@ -260,7 +262,7 @@ def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
     wanted: Collection[str] = ()
     if node.spec.spare is not None:
         previous = node.status.spare
-        consumed = bool(view.claims) or (previous is not None and previous.consumed)
+        consumed = bool(view.job_allocations) or (previous is not None and previous.consumed)
         spare = SpareStatus(consumed=consumed, warmth=0 if view.facts is None else warmth(held, view.images))
         builder = builder.with_status(spare=spare)
         wanted = () if consumed or builder.status.terminate is not None or node.deleting else view.images
@@ -289,7 +291,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(node, view, status)
     refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
     if concerns_jobs:
-        refs += sorted({claim.owner for claim in view.allocations})
+        refs += sorted({allocation.owner for allocation in view.allocations})
     refs += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
     refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:
@@ -323,7 +325,7 @@ def _launch_view(view: NodeView) -> launch.LaunchView:
         agents=view.agents,
         default_region=view.region,
         supply=view.supply,
-        has_claims=bool(view.allocations),
+        has_allocations=bool(view.allocations),
         server_started_at=view.server_started_at,
     )
 
@@ -379,9 +381,9 @@ def _drain_ends_jobs(builder: DecisionBuilder) -> bool:
     return builder.view.drain is not None and builder.view.drain.should_stop_jobs(builder.now)
 
 
-def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
+def _finalizers(node: Node, allocations: Sequence[Allocation]) -> tuple[str, ...] | None:
     """Drop the node-service finalizer once the services have stopped. None leaves the finalizers unchanged."""
-    if SERVICES_FINALIZER not in node.finalizers or any(claim.service for claim in claims):
+    if SERVICES_FINALIZER not in node.finalizers or any(allocation.service for allocation in allocations):
         return None
     return tuple(name for name in node.finalizers if name != SERVICES_FINALIZER)
 
@@ -399,7 +401,7 @@ def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
     )
     return (
         before != after
-        or (status.terminate != node.status.terminate and (bool(view.claims) or view.interruption is not None))
+        or (status.terminate != node.status.terminate and (bool(view.job_allocations) or view.interruption is not None))
         or (bool(view.allocations) and view.ended_at is not None)
     )
 
@@ -407,8 +409,15 @@ def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
 def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Sequence[Allocation]) -> list[Ref]:
     """Return the reservations whose GPUs have just failed or disappeared, so that they can book replacements."""
     before, after = ({gpu.id for gpu in snapshot.gpus if gpu.healthy} for snapshot in (node.status, status))
-    booked = (claim for claim in allocations if claim.owner.kind == "reservation")
-    return sorted({claim.owner for claim in booked for booking in claim.devices if booking.device in before - after})
+    booked = (allocation for allocation in allocations if allocation.owner.kind == "reservation")
+    return sorted(
+        {
+            allocation.owner
+            for allocation in booked
+            for booking in allocation.devices
+            if booking.device in before - after
+        }
+    )
 
 
 def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, ...]:

@@ -36,7 +36,7 @@ class LaunchView:
     """The address to which the instance's agent connects."""
     default_region: str = ""
     supply: Supply = NO_SUPPLY
-    has_claims: bool = False
+    has_allocations: bool = False
     server_started_at: float = 0.0
 
 
@@ -121,7 +121,7 @@ def _reason_to_withdraw(node: Node, view: LaunchView, effect: EffectRecord, tier
     if age_seconds >= tier.provision_timeout_seconds:
         return f"the launch was not sent within {format_duration(tier.provision_timeout_seconds)}"
     launched_for_jobs = node.spec.tier is not None and node.spec.spare is None
-    return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_claims else ""
+    return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_allocations else ""
 
 
 def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> Launch:

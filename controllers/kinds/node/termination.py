@@ -50,11 +50,17 @@ def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocatio
 
 
 def after_loss(
-    node: Node, lost_at: float | None, claims: Sequence[Allocation], keep_seconds: float, now: float, *, reclaimed: bool
+    node: Node,
+    lost_at: float | None,
+    allocations: Sequence[Allocation],
+    keep_seconds: float,
+    now: float,
+    *,
+    reclaimed: bool,
 ) -> Terminate | None:
     """Terminate a lost node's instance. Unless it was reclaimed, first wait `keep_seconds` in case it returns."""
     reclaimed = reclaimed or ENDED_ANNOTATION in node.annotations
-    if not is_managed(node) or claims or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
+    if not is_managed(node) or allocations or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
         return None
     reason = "reclaimed by its provider" if reclaimed else f"lost for {format_duration(keep_seconds)}"
     return Terminate(issued_at=now, reason=reason)
@@ -81,10 +87,12 @@ def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float 
     return None if since is None or node.is_spare or not seconds else since + seconds
 
 
-def drains(node: Node, drain: Drain | None, claims: Sequence[Allocation], *, idle: bool) -> tuple[RequestDrain, ...]:
+def drains(
+    node: Node, drain: Drain | None, allocations: Sequence[Allocation], *, idle: bool
+) -> tuple[RequestDrain, ...]:
     """Return the drain that precedes terminating an idle instance, or a deleted node that still has jobs."""
     is_draining = drain is not None and drain.is_active
-    if is_managed(node) and node.deleting and claims and not is_draining and node.status.terminate is None:
+    if is_managed(node) and node.deleting and allocations and not is_draining and node.status.terminate is None:
         return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted"}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()
 

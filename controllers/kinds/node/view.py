@@ -74,9 +74,9 @@ class NodeView:
         return machine.ended_at(self.effects, has_connected=self.facts is not None)
 
     @property
-    def claims(self) -> tuple[Allocation, ...]:
+    def job_allocations(self) -> tuple[Allocation, ...]:
         """The allocations that keep the node in use, which excludes those of node services."""
-        return tuple(claim for claim in self.allocations if not claim.service)
+        return tuple(allocation for allocation in self.allocations if not allocation.service)
 
 
 def observe(node: Node, reader: FleetReader) -> NodeView:
@@ -120,7 +120,7 @@ def _has_effects(node: Node) -> bool:
 
 def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:
     """Return the node's `singleUse` jobs. Only exclusive allocations are considered."""
-    jobs = (reader.find(claim.owner) for claim in allocations if claim.exclusive)
+    jobs = (reader.find(allocation.owner) for allocation in allocations if allocation.exclusive)
     return tuple(sorted(job_display_name(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))
 
 

@@ -30,15 +30,15 @@ def _sync_blocks(tx: Tx, node: Node) -> None:
 
 def _finalizers(tx: Tx, node: Node) -> tuple[str, ...]:
     """Add a finalizer so that node services stop before their node is removed."""
-    has_services = any(claim.service for claim in ledger.list_allocations(tx, node=node.name))
+    has_services = any(allocation.service for allocation in ledger.list_allocations(tx, node=node.name))
     return (SERVICES_FINALIZER,) if has_services and SERVICES_FINALIZER not in node.finalizers else ()
 
 
 def _drop_rows(tx: Tx, node: Node) -> None:
-    for claim in ledger.list_allocations(tx, node=node.name):
-        if claim.service:  # left behind by a forced deletion
-            ledger.release(tx, claim.id)
-            queue.enqueue(tx, claim.owner)
+    for allocation in ledger.list_allocations(tx, node=node.name):
+        if allocation.service:  # left behind by a forced deletion
+            ledger.release(tx, allocation.id)
+            queue.enqueue(tx, allocation.owner)
     ledger.drop_node(tx, node.name, node.spec.pool)
     nodes.drop_facts(tx, node.name)
     node_credentials.revoke_node(tx, node.name)

@@ -115,7 +115,9 @@ def current_placements(
     Members that jobs are using come first, so they are the ones that remain if the gang has shrunk. The result is empty
     if the spec now asks for more members than are booked.
     """
-    inside = [claim for name in claims_inside(resource, allocations, fleet) if (claim := fleet.claim(name)) is not None]
+    inside = [
+        claim for name in allocations_inside(resource, allocations, fleet) if (claim := fleet.claim(name)) is not None
+    ]
     used = {(claim.node, device) for claim in inside for device, _ in claim.devices}
     placements = []
     for booked in allocations:
@@ -145,7 +147,7 @@ def lost_nodes(reader: FleetReader, allocations: Sequence[Allocation]) -> frozen
     return frozenset(node.name for node in nodes if node is not None and node.status.phase == "lost")
 
 
-def claims_inside(resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:
+def allocations_inside(resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:
     """Return the allocation ids of the jobs that are running in the reservation."""
     nodes = (fleet.node(name) for name in dict.fromkeys(booked.node for booked in allocations))
     claims = (claim for node in nodes if node is not None for claim in node.claims.values())

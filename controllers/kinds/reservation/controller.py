@@ -87,8 +87,8 @@ def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
 
     They are reconciled right away, so that they are rebooked before the drain chooses new nodes for their jobs.
     """
-    claims = ledger.list_allocations(tx, node=drain.spec.node)
-    return [claim.owner for claim in claims if claim.owner.kind == "reservation"]
+    allocations = ledger.list_allocations(tx, node=drain.spec.node)
+    return [allocation.owner for allocation in allocations if allocation.owner.kind == "reservation"]
 
 
 def _release_allocations(tx: Tx, reservation: Reservation) -> None:
@@ -164,7 +164,7 @@ def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Fa
     if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
         return None
     policy = bookings.policy_for(view.pool, view.scheduling)
-    with view.fleet.without(_own_claims(resource, view)) as fleet:
+    with view.fleet.without(_own_allocations(resource, view)) as fleet:
         context = PlacerContext(fleet, policy, now, facts.seed, facts.excluded, [resource], view.scheduling)
         outcome = PLACERS[Inline.id].place(resource, context)
     if not isinstance(outcome, Placed):
@@ -172,9 +172,9 @@ def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Fa
     return _book(view, outcome, _report_booking(resource, view, outcome.allocations, now))
 
 
-def _own_claims(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
+def _own_allocations(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
     booked = (allocation.id for allocation in view.allocations)
-    return (*booked, *bookings.claims_inside(resource, view.allocations, view.fleet))
+    return (*booked, *bookings.allocations_inside(resource, view.allocations, view.fleet))
 
 
 def _place(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision:
@@ -187,7 +187,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
     preemption_plan: PreemptionPlan | None = None
     placements = () if view.lost else bookings.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
-    with view.fleet.without(_own_claims(resource, view)) as fleet:
+    with view.fleet.without(_own_allocations(resource, view)) as fleet:
         backlog = _queue_with(resource, view)
         context = PlacerContext(fleet, policy, now, facts.seed, excluded, backlog, view.scheduling)
         placer = PLACERS[Inline.id if resource.spec.preempts or view.turn else view.scheduling.placer]

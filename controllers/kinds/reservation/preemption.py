@@ -28,11 +28,11 @@ from rmctl.resources.records.allocation import Allocation
 
 
 class Preemptible(NamedTuple):
-    """A reservation that may be preempted. `claims` lists its allocation ids and those of the jobs running in it."""
+    """A reservation that may be preempted. `allocation_ids` includes those of the jobs running in it."""
 
     uid: str
     ref: Ref
-    claims: tuple[str, ...]
+    allocation_ids: tuple[str, ...]
     agreed: bool = False
     """True if this reservation has already agreed to yield to the reservation that wants its capacity."""
 
@@ -77,9 +77,9 @@ def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
         owner = reader.find(own[0].owner)
         if isinstance(owner, Reservation) and uid != resource.uid and owner.spec.preemptible and not was_paused(owner):
             nodes = {allocation.node for allocation in own}
-            claims = (*own, *(job for job in inside.get(uid, ()) if job.node in nodes))
+            held = (*own, *(job for job in inside.get(uid, ()) if job.node in nodes))
             order = (bool(owner.status.preempted_by), owner.created_at, owner.name, uid)
-            names = tuple(claim.id for claim in claims)
+            names = tuple(allocation.id for allocation in held)
             candidates.append((order, Preemptible(uid, owner.ref, names, owner.yields_to(resource.ref))))
     expired = (job for uid, jobs in inside.items() if uid not in booked for job in jobs)
     return Occupied(
@@ -126,8 +126,8 @@ def find_victims(
             return place(request, view, policy).placed
         return bool(gang(request, view, policy, size=gang_spec.size, domain=gang_spec.domain).members)
 
-    claims = {candidate.uid: candidate.claims for candidate in occupied.reservations}
-    return preempt(fits, fleet, claims, occupied.leaving, start_of(request, now))
+    allocation_ids = {candidate.uid: candidate.allocation_ids for candidate in occupied.reservations}
+    return preempt(fits, fleet, allocation_ids, occupied.leaving, start_of(request, now))
 
 
 def start_of(request: Request, now: float) -> float:
@@ -139,7 +139,7 @@ def stopping_jobs(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView, now: float
 ) -> tuple[str, ...]:
     """Return the allocation ids of preempted or expired jobs that have not yet stopped using the booked capacity."""
-    claims = map(fleet.claim, bookings.claims_inside(resource, allocations, fleet))
+    claims = map(fleet.claim, bookings.allocations_inside(resource, allocations, fleet))
     return tuple(
         claim.allocation for claim in claims if claim is not None and claim.end is not None and claim.end <= now
     )

@@ -64,10 +64,10 @@ class SparePoolController:
         pool = reader.by_name(Pool, name)
         nodes = reader.nodes(name)
         tier = None if pool is None else pool.spec.elastic_tier
-        claimed = {claim.node for claim in reader.allocations(pool=name) if not claim.service}
+        allocated = {allocation.node for allocation in reader.allocations(pool=name) if not allocation.service}
         return SparePoolView(
             spares=tuple(
-                ObservedSpare(node, node.name in claimed, frozenset(row.reason for row in reader.blocks(node.name)))
+                ObservedSpare(node, node.name in allocated, frozenset(row.reason for row in reader.blocks(node.name)))
                 for node in nodes
                 if node.spec.spare is not None
             ),

@@ -186,7 +186,7 @@ def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
 
 
 @pytest.mark.parametrize(
-    ("claims", "has", "reason"),
+    ("allocations", "has", "reason"),
     [
         ([an_allocation(3000)], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, but the instance has 2"),
         ([], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, but the instance has 2"),  # the job has left already
@@ -200,13 +200,13 @@ def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
         ([an_allocation()], {"memory_mib": 7700}, None),
     ],
 )
-def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, reason):
+def test_type_with_overstated_capacity_is_avoided_in_every_zone(allocations, has, reason):
     shape = {**SHAPE, "totalCapacity": 4, "totalCores": 4}
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [shape]}])
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
-    waiting = NodeView(pool=pool, effects=started, allocations=claims or [an_allocation(3000)])
+    waiting = NodeView(pool=pool, effects=started, allocations=allocations or [an_allocation(3000)])
     booting = a_machine(NodeController().decide(a_machine(), waiting, Facts(NOW)).status)
-    booted = replace(waiting, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
+    booted = replace(waiting, facts=replace(facts(NOW, **has), node="spot-1"), allocations=allocations)
     decision = NodeController().decide(booting, booted, Facts(NOW))
     backoffs = () if reason is None else (LaunchBackoff("local", "spot", "m5.large", "", NOW + 3600, reason),)
     assert avoided_places_of(decision) == backoffs

@@ -125,7 +125,7 @@ def test_pending_launch_is_abandoned_after_its_timeout(
     pool = a_pool("one")
     node = launched(pool)
     record = EffectRecord("n", "run/1", node.ref, "RunMachine", "aws", node.name, 1, "", {}, "pending", 0, NOW)
-    view = launch.LaunchView(pool, replace(record, **effect), has_claims=True)
+    view = launch.LaunchView(pool, replace(record, **effect), has_allocations=True)
     result = launch.assess(node, view, NOW + age)
     assert [entry.code for entry in result.backoffs] == codes
     assert (result.cancel, bool(result.status.problem)) == (("run/1",) * withdrawn, withdrawn)

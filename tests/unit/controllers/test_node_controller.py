@@ -18,7 +18,7 @@ from tests.support.decisions import blocks_of, capacities_of
 
 @pytest.mark.req("F371")
 def test_connected_node_is_running_and_schedulable() -> None:
-    env = NodeStage(claims=[an_allocation()])
+    env = NodeStage(allocations=[an_allocation()])
     decision = env.run()
     status = env.node.status
     assert (status.phase, status.address, status.zone, status.boot_id) == ("running", "10.0.0.1", "z", "boot-1")
@@ -32,7 +32,7 @@ def test_connected_node_is_running_and_schedulable() -> None:
 
 def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> None:
     other = replace(an_allocation(), id="v.1.1", uid="v", owner=JOB._replace(project="team-b"))
-    env = NodeStage(claims=[an_allocation(), other])
+    env = NodeStage(allocations=[an_allocation(), other])
     env.run()
     assert env.node.status.jobs == ("ch/primary/web", "ch/primary/web")
     assert env.condition_tuple() == ("True", "Connected", "is connected, 3 of 4 vCPU claimed, 2 jobs")
@@ -40,7 +40,7 @@ def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> Non
 
 @pytest.mark.req("F198", "F199", "F202", "F203")
 def test_amounts_are_total_cap_reserved_and_free() -> None:
-    env = NodeStage(a_node(utilizationCap=0.75), claims=[an_allocation()])
+    env = NodeStage(a_node(utilizationCap=0.75), allocations=[an_allocation()])
     decision = env.run()
     vcpu = env.node.status.capacity["vcpu"]
     assert (vcpu.total, vcpu.cap, vcpu.reserved, vcpu.free) == (4, 3, 1.5, 1.5)
@@ -59,7 +59,7 @@ def test_out_of_range_utilization_cap_means_full_capacity(reported: float, cap: 
 
 
 def test_a_node_that_shrank_has_nothing_free() -> None:
-    env = NodeStage(claims=[an_allocation(6000)])
+    env = NodeStage(allocations=[an_allocation(6000)])
     env.run()
     assert env.node.status.capacity["vcpu"].free == 0
     assert env.condition_tuple("Schedulable") == (
@@ -101,7 +101,7 @@ def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
 
 @pytest.mark.req("F371", "F372")
 def test_node_goes_silent_then_lost_then_recovers() -> None:
-    env = NodeStage(claims=[an_allocation()])
+    env = NodeStage(allocations=[an_allocation()])
     env.run()
     assert env.at(14.9).requeue_after == pytest.approx(0.1)
     decision = env.at(15)
@@ -357,9 +357,9 @@ def test_spare_stays_consumed_after_its_job_leaves() -> None:
     env = NodeStage(a_node(spare={"reservedFor": ["live"]}))
     env.run()
     assert env.node.status.spare == SpareStatus(consumed=False, warmth=1)
-    env.claims = [an_allocation()]
+    env.allocations = [an_allocation()]
     env.run()
-    env.claims = []
+    env.allocations = []
     env.run()
     assert env.node.status.spare == SpareStatus(consumed=True, warmth=1)
     env.node = replace(a_node(), status=env.node.status)
@@ -372,9 +372,9 @@ SINGLE = "ch/primary/web"
 
 @pytest.mark.req("F98", "F100")
 def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
-    env = NodeStage(a_node(provider="aws"), claims=[an_allocation()], single_use=(SINGLE,), provider_id="eu/i-1")
+    env = NodeStage(a_node(provider="aws"), allocations=[an_allocation()], single_use=(SINGLE,), provider_id="eu/i-1")
     assert env.run().effects == ()
-    env.claims, env.single_use = [], ()
+    env.allocations, env.single_use = [], ()
     decision = env.at(5)
     assert [(effect.kind, effect.provider, effect.target) for effect in decision.effects] == [
         ("TerminateMachine", "aws", "node-a")
@@ -390,9 +390,9 @@ def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
 
 @pytest.mark.req("F99")
 def test_self_registered_node_is_never_terminated() -> None:
-    env = NodeStage(claims=[an_allocation()], single_use=(SINGLE,))
+    env = NodeStage(allocations=[an_allocation()], single_use=(SINGLE,))
     env.run()
-    env.claims, env.single_use = [], ()
+    env.allocations, env.single_use = [], ()
     decision = env.run()
     assert (decision.effects, blocks_of(decision), env.node.status.terminate) == ((), (), None)
     assert env.condition_tuple("Schedulable") == ("True", "Open", "is accepting new jobs")
@@ -402,16 +402,18 @@ def test_self_registered_node_is_never_terminated() -> None:
 def test_single_use_instance_waits_for_the_last_job_of_the_group() -> None:
     """Regardless of why the job left, its peers may still be running on the node."""
     peer = replace(an_allocation(), id="v.1.1", owner=Ref("job", "ch.primary.side", "default"))
-    env = NodeStage(a_node(provider="aws"), claims=[an_allocation(), peer], single_use=(SINGLE,), provider_id="eu/i-1")
+    env = NodeStage(
+        a_node(provider="aws"), allocations=[an_allocation(), peer], single_use=(SINGLE,), provider_id="eu/i-1"
+    )
     env.run()
-    env.claims, env.single_use = [peer], ()
+    env.allocations, env.single_use = [peer], ()
     assert (env.run().effects, env.node.status.terminate) == ((), None)
-    env.claims = []
+    env.allocations = []
     assert [effect.kind for effect in env.run().effects] == ["TerminateMachine"]
 
 
 def test_shared_instance_is_not_terminated_when_its_jobs_leave() -> None:
-    env = NodeStage(a_node(provider="aws"), claims=[an_allocation()])
+    env = NodeStage(a_node(provider="aws"), allocations=[an_allocation()])
     env.run()
-    env.claims = []
+    env.allocations = []
     assert env.run().effects == ()

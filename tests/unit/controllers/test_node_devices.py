@@ -56,10 +56,10 @@ def test_flapping_gpu_stays_unhealthy() -> None:
 
 @pytest.mark.req("F204", "F207", "F415")
 def test_reserved_gpu_share_is_the_sum_of_its_bookings() -> None:
-    claims = [
+    allocations = [
         replace(an_allocation(), id=str(n), devices=(Booking("gpu-1", units),)) for n, units in enumerate((300, 250))
     ]
-    env = NodeStage(claims=claims)
+    env = NodeStage(allocations=allocations)
     reporting(env, at=0)
     assert [(gpu.index, gpu.id, gpu.model, gpu.reserved) for gpu in env.node.status.gpus] == [
         (0, "gpu-0", "H100", 0),
@@ -70,7 +70,7 @@ def test_reserved_gpu_share_is_the_sum_of_its_bookings() -> None:
 
 def test_reservation_is_not_listed_as_a_job() -> None:
     booked = replace(an_allocation(), id="r", owner=Ref("reservation", "night", "default"))
-    env = NodeStage(claims=[an_allocation(), booked])
+    env = NodeStage(allocations=[an_allocation(), booked])
     env.run()
     assert env.node.status.jobs == ("ch/primary/web",)
 
@@ -78,7 +78,7 @@ def test_reservation_is_not_listed_as_a_job() -> None:
 def test_future_booking_requeues_the_node_and_reserves_the_gpu_at_its_start() -> None:
     night = Ref("reservation", "night", "default")
     later = replace(an_allocation(), id="r", owner=night, devices=(Booking("gpu-1", 1000),), starts_at=NOW + 7)
-    env = NodeStage(claims=[later])
+    env = NodeStage(allocations=[later])
     decision = reporting(env, at=0)
     assert [gpu.reserved for gpu in env.node.status.gpus] == [0, 0, 0]
     assert decision.requeue_after == 7

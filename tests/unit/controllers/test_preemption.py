@@ -226,7 +226,7 @@ def test_victim_keeps_its_booking_until_a_future_preemptor_starts(make: Make) ->
     assert (world.places("spot"), world.stopping_jobs()) == (["a-0", "a-1"], [])
     then = f"then yields to reservation tonight; no other capacity is available yet: {FULL}"
     assert world.condition_tuple("spot") == ("True", "Active", f"is active on a until {start}, {then}")
-    assert sorted(claim.ends_at for claim in world.claims()) == [*[START + 3600] * 3, START + 4200]
+    assert sorted(allocation.ends_at for allocation in world.allocations()) == [*[START + 3600] * 3, START + 4200]
     world.settle(3600)
     assert world.stopping_jobs() == ["one", "two"]
     assert world.places("spot") == []
@@ -242,7 +242,7 @@ def test_victims_window_is_restored_if_the_future_preemptor_is_deleted(make: Mak
     world.delete("tonight")
     world.settle()
     assert world.condition_tuple("spot") == ("True", "Active", "is active on a")
-    assert [claim.ends_at for claim in world.claims()] == [None, None, None], (
+    assert [allocation.ends_at for allocation in world.allocations()] == [None, None, None], (
         "the victim's jobs must keep their allocations too"
     )
 
@@ -267,7 +267,7 @@ def test_commit_rejects_a_preemption_that_the_victim_has_not_acknowledged(make: 
     world.reserve("spot", 2, preemptible=True)
     world.settle()
     world.reserve("urgent", 2, preempts=True)
-    take = Decision(claims=(Preempt(world.ref("spot")),))
+    take = Decision(ledger_changes=(Preempt(world.ref("spot")),))
     with pytest.raises(InsufficientCapacity, match="reservation/spot has not agreed to be preempted"):
         world.store.write(lambda tx: commit_decision(tx, resources.get(tx, world.ref("urgent")), take))
     assert world.places("spot") == ["a-0", "a-1"]

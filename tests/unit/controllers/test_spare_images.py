@@ -108,7 +108,7 @@ def test_a_pull_that_has_ended_is_repeated_after_an_hour(last: dict[str, EffectR
     "change",
     [
         {"images": (WEB,)},
-        {"claims": [an_allocation()]},
+        {"allocations": [an_allocation()]},
         {"node": a_node()},
         {"node": replace(a_node(spare={"warmFor": ["web"]}), deletion_timestamp=NOW)},
     ],

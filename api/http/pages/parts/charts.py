@@ -40,7 +40,7 @@ class JobShare(NamedTuple):
     label: str
 
 
-def bar(total: float, cap: float, claimed: float, label: str, claims: Sequence[JobShare] = ()) -> Bar:
+def bar(total: float, cap: float, claimed: float, label: str, shares: Sequence[JobShare] = ()) -> Bar:
     """Build a capacity bar. All amounts use the same unit. If `claimed` exceeds `total`, it fills the whole bar.
 
     `claims` are drawn as separate segments if they add up to `claimed`.
@@ -54,17 +54,17 @@ def bar(total: float, cap: float, claimed: float, label: str, claims: Sequence[J
         Segment(kind, x, round(end - x, 1))
         for kind, x, end in zip(("claimed", "free", "kept"), positions, positions[1:], strict=False)
     ]
-    if abs(sum(claim.amount for claim in claims) - claimed) < 0.001 and claims:
-        parts[:1] = _claimed_parts(claims, extent)
+    if abs(sum(share.amount for share in shares) - claimed) < 0.001 and shares:
+        parts[:1] = _claimed_parts(shares, extent)
     return Bar(tuple(part for part in parts if part.width > 0), label)
 
 
-def _claimed_parts(claims: Sequence[JobShare], extent: float) -> list[Segment]:
+def _claimed_parts(shares: Sequence[JobShare], extent: float) -> list[Segment]:
     parts, x = [], 0.0
-    for claim in claims:
-        width = claim.amount / extent * WIDTH
+    for share in shares:
+        width = share.amount / extent * WIDTH
         gap = GAP if width > 2 * GAP else 0.0
-        parts.append(Segment("claimed", round(x, 1), round(width - gap, 1), claim.label))
+        parts.append(Segment("claimed", round(x, 1), round(width - gap, 1), share.label))
         x += width
     return parts
 

@@ -146,9 +146,9 @@ def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> NodeCapacit
         _job_allocation(allocation)
         for allocation in sorted(allocations, key=lambda allocation: (allocation.owner.project, allocation.owner.name))
     ]
-    claims = [JobShare(float(job.vcpu), f"{job.job}: {job.vcpu} vCPU") for job in jobs]
+    shares = [JobShare(float(job.vcpu), f"{job.job}: {job.vcpu} vCPU") for job in jobs]
     claimed, free, cap = (f"{amount:g}" for amount in (vcpu.reserved, max(0.0, vcpu.cap - vcpu.reserved), vcpu.cap))
-    chart = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vCPU claimed", claims)
+    chart = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vCPU claimed", shares)
     listed = tuple(jobs[:MAX_JOBS_PER_NODE])
     return NodeCapacityRow(
         node.name, chart, claimed, free, cap, others, page_url(*node.ref), listed, len(jobs) - len(listed)

@@ -117,9 +117,13 @@ def _batch_size(slot: Slot, fair_share: int) -> int:
 
 def _prolonged(array: ArrayState, slot: Slot) -> list[Prolong]:
     """Move the estimated end of a slot with a time limit, so that it covers the next batch."""
-    claim = array.allocations[slot.instance]
+    allocation = array.allocations[slot.instance]
     end = placement_requests.estimated_end(array.job.spec, array.builder.now)
-    return [Prolong(claim, end)] if end is not None and claim.end_is_estimate and end != claim.ends_at else []
+    return (
+        [Prolong(allocation, end)]
+        if end is not None and allocation.end_is_estimate and end != allocation.ends_at
+        else []
+    )
 
 
 def start_slots(array: ArrayState, dispenser: Dispenser) -> None:

@@ -112,7 +112,9 @@ def interrupt_slots(array: ArrayState) -> None:
     """Stop the slots that may not finish their current task."""
     job, now, evicting = array.job, array.builder.now, array.view.job.evicting
     stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
-    reservation_ends = {claim.id: claim.reserved_until for claim in array.allocations.values() if claim.inside}
+    reservation_ends = {
+        allocation.id: allocation.reserved_until for allocation in array.allocations.values() if allocation.inside
+    }
     if not (stop_now or array.is_discarding or evicting or reservation_ends):
         return
     for slot in list(array.slots.values()):
@@ -153,8 +155,8 @@ def release_slots(array: ArrayState) -> None:
 
 
 def _will_not_start(array: ArrayState, slot: Slot) -> bool:
-    builder, claim, node = array.builder, array.allocations.get(slot.instance), array.view.job.node(slot.node)
-    if claim is None or slot.version != array.version or not (array.may_assign and array.pending):
+    builder, allocation, node = array.builder, array.allocations.get(slot.instance), array.view.job.node(slot.node)
+    if allocation is None or slot.version != array.version or not (array.may_assign and array.pending):
         return True
     return (
         len(array.slots) > array.max_slots
@@ -162,8 +164,8 @@ def _will_not_start(array: ArrayState, slot: Slot) -> bool:
         or bool(node.failed_machine)
         or node.silent
         or is_draining_node(builder, slot.node)
-        or claim.must_vacate(builder.now)
-        or launches.has_reported_devices(builder, claim)
+        or allocation.must_vacate(builder.now)
+        or launches.has_reported_devices(builder, allocation)
     )
 
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
 from rmctl.controllers.kinds.job import after, launches, placement, queueing
-from rmctl.controllers.kinds.job.allocation import claim_for, placement_request
+from rmctl.controllers.kinds.job.allocation import allocation_for, placement_request
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
@@ -86,7 +86,9 @@ def _avoided(array: ArrayState) -> tuple[str, ...]:
 
 def excluding(array: ArrayState, builder: DecisionBuilder, failing: Iterable[str]) -> DecisionBuilder:
     """Exclude the failing nodes, and keep exclusive tasks apart, since the placer lets a job share with itself."""
-    nodes = (claim.node for claim in array.allocations.values() if claim.exclusive or array.job.spec.exclusive)
+    nodes = (
+        allocation.node for allocation in array.allocations.values() if allocation.exclusive or array.job.spec.exclusive
+    )
     excluded = dict.fromkeys(failing, IS_FAILING) | dict.fromkeys(nodes, HAS_EXCLUSIVE_SLOT)
     return changed(builder, facts=changed(builder.facts, excluded={**excluded, **builder.facts.excluded}))
 
@@ -122,7 +124,7 @@ def _place_more(array: ArrayState, limit: int) -> None:
                 machines.append(AddNode(machine))
                 tentative.enter_context(view.fleet.with_node(node_of(machine)))
                 provisioner = provisioner.after(machine)
-            allocation = claim_for(builder, placed, slot_instance(job.uid, job.generation, number))
+            allocation = allocation_for(builder, placed, slot_instance(job.uid, job.generation, number))
             ledger_changes.append(Reserve(allocation, request.labels))
             _hold(builder, allocation, tentative)
             _add_slot(array, allocation)

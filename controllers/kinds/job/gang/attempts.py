@@ -57,16 +57,16 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
         builder = _recover_from_refusal(builder)
     if stage_of(builder.status) == "joined":
         builder = with_stage(builder, "waiting")  # it joins again if it still needs a node
-    if (claim := builder.wanted_claim) is not None:
-        builder = builder if stage_of(builder.status) in PLACED_STAGES else take_allocation(builder, claim)
-        builder = builder.with_status(address=builder.view.node(claim.node).address or None)
+    if (allocation := builder.wanted_allocation) is not None:
+        builder = builder if stage_of(builder.status) in PLACED_STAGES else take_allocation(builder, allocation)
+        builder = builder.with_status(address=builder.view.node(allocation.node).address or None)
     return _follow_failure(builder, others)
 
 
 def _has_lost_members(builder: DecisionBuilder) -> bool:
     """Return True if a member of the placed attempt has been deleted, because `count` was lowered."""
     assert builder.status.gang is not None
-    return builder.wanted_claim is not None and len(others_in_run(builder)) < builder.status.gang.size - 1
+    return builder.wanted_allocation is not None and len(others_in_run(builder)) < builder.status.gang.size - 1
 
 
 def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
@@ -82,15 +82,18 @@ def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
 
 def _recover_from_refusal(builder: DecisionBuilder) -> DecisionBuilder:
     """Treat a prepared instance that its node refuses to launch like any other rejected start."""
-    claim, begin = builder.wanted_claim, builder.view.effects.get(instances.parse_id(builder.wanted).begin_key)
-    if claim is None or begin is None or begin.state != "rejected" or not _is_prepared(builder):
+    allocation, begin = (
+        builder.wanted_allocation,
+        builder.view.effects.get(instances.parse_id(builder.wanted).begin_key),
+    )
+    if allocation is None or begin is None or begin.state != "rejected" or not _is_prepared(builder):
         return builder
-    return exits.after_end(builder, claim, StartRefused(begin))
+    return exits.after_end(builder, allocation, StartRefused(begin))
 
 
 def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     """Move on to another attempt, which stops the current instance without counting a restart."""
-    if builder.wanted_claim is not None:
+    if builder.wanted_allocation is not None:
         event = Event("JobUpdated", f"is leaving attempt {builder.status.attempt} together with its gang")
         builder = permits.override(builder, "restart").adding(events=(event,))
     return changed(builder, status=updated(without_verdict(builder.status), attempt=attempt, phase="pending"))
@@ -131,39 +134,39 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     return changed(builder, status=recovery.status).adding(events=recovery.events)
 
 
-def take_allocation(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
+def take_allocation(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     """Record this member's allocation in its status."""
-    node = builder.view.fleet.node(claim.node)
-    builder = launches.record_node(launches.charge(builder), claim.node, is_new=node is None or not node.booted)
+    node = builder.view.fleet.node(allocation.node)
+    builder = launches.record_node(launches.charge(builder), allocation.node, is_new=node is None or not node.booted)
     tier = None if node is None else node.tier
-    return with_placement(with_stage(builder, "placed"), claim, tier, _reservation(node, claim))
+    return with_placement(with_stage(builder, "placed"), allocation, tier, _reservation(node, allocation))
 
 
-def _reservation(node: NodeView | None, claim: Allocation) -> TakenFrom | None:
-    if node is None or claim.inside is None:
+def _reservation(node: NodeView | None, allocation: Allocation) -> TakenFrom | None:
+    if node is None or allocation.inside is None:
         return None
-    booking = next((c for c in node.claims.values() if c.reservation == claim.inside and not c.inside), None)
+    booking = next((c for c in node.claims.values() if c.reservation == allocation.inside and not c.inside), None)
     name = "" if booking is None else booking.owner.rpartition("/")[2]
-    return TakenFrom(name=name, uid=claim.inside, until=claim.ends_at)
+    return TakenFrom(name=name, uid=allocation.inside, until=allocation.ends_at)
 
 
 def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     """Start the prepared instance once every member's instance is prepared."""
     if not is_member(builder):
         return builder
-    claim, instance = builder.wanted_claim, instances.parse_id(builder.wanted)
-    if builder.job.deleting or claim is None or not _is_prepared(builder):
+    allocation, instance = builder.wanted_allocation, instances.parse_id(builder.wanted)
+    if builder.job.deleting or allocation is None or not _is_prepared(builder):
         return builder
     if instance.begin_key in builder.view.effects:
         return builder
     builder = with_stage(builder, "prepared")
     late = next((other for other in others_in_run(builder) if stage_of(other.status) != "prepared"), None)
     if late is None:
-        return builder.adding(effects=(effects.begin(builder.job, instance, claim.node),))
-    if builder.view.node(claim.node).silent:
+        return builder.adding(effects=(effects.begin(builder.job, instance, allocation.node),))
+    if builder.view.node(allocation.node).silent:
         return builder
-    message = f"is prepared on {claim.node} and is waiting for {messages.display_name(late)} to be prepared"
-    return builder.report(condition("Ready", False, "WaitingForGang", message), placed_on=claim.node)
+    message = f"is prepared on {allocation.node} and is waiting for {messages.display_name(late)} to be prepared"
+    return builder.report(condition("Ready", False, "WaitingForGang", message), placed_on=allocation.node)
 
 
 def _is_prepared(builder: DecisionBuilder) -> bool:

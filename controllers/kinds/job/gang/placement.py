@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances, launches, placement, queueing, ranks, running
-from rmctl.controllers.kinds.job.allocation import claim_for, placement_event, placement_request
+from rmctl.controllers.kinds.job.allocation import allocation_for, placement_event, placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.messages import display_name, with_never_fits
@@ -74,13 +74,18 @@ def _is_leaving(other: Job, job: Job) -> bool:
 def _wait(builder: DecisionBuilder, message: str, *, may_hold: bool) -> DecisionBuilder:
     """Wait for other members. With `may_hold`, keep the old allocation so that the gang can restart in place."""
     held = [
-        claim
-        for claim in builder.ended_claims
-        if may_hold and not builder.view.node(claim.node).silent and not is_draining_node(builder, claim.node)
+        allocation
+        for allocation in builder.ended_allocations
+        if may_hold and not builder.view.node(allocation.node).silent and not is_draining_node(builder, allocation.node)
     ]
     node = held[0].node if held else None
-    builder = changed(builder, ended_claims=tuple(claim for claim in builder.ended_claims if claim not in held))
-    waiting = builder.releasing_claims().without_instance().with_status(phase="pending", node=node, waiting_since=None)
+    builder = changed(
+        builder,
+        ended_allocations=tuple(allocation for allocation in builder.ended_allocations if allocation not in held),
+    )
+    waiting = (
+        builder.releasing_allocations().without_instance().with_status(phase="pending", node=node, waiting_since=None)
+    )
     placed_on = None if node is None else f"{node}, capacity held for the next start"
     return waiting.report(condition("Ready", False, "WaitingForGang", message), placed_on=placed_on)
 
@@ -157,18 +162,20 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
             if is_spread and nodes < len(members) and pool.spec.elastic_tier is None:
                 problem = f"its gang of {len(members)} {needs}pool {pool.name} has only {nodes}"
         return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
-    claims = [
-        claim_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))
+    allocations = [
+        allocation_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))
         for member, placed in zip(members, assignment.gang.members, strict=True)
     ]
     event = placement_event(assignment.gang.members[0], payload)
-    placed = gang.take_allocation(released.releasing_claims(), claims[0]).adding(
+    placed = gang.take_allocation(released.releasing_allocations(), allocations[0]).adding(
         changes=map(AddNode, assignment.machines),
-        ledger_changes=(Reserve(claim, request.labels) for claim, request in zip(claims, requests, strict=True)),
+        ledger_changes=(
+            Reserve(allocation, request.labels) for allocation, request in zip(allocations, requests, strict=True)
+        ),
         events=(event,),
     )
-    devices = [booking.device for booking in claims[0].devices]
-    return running.issue_start(placed, claims[0].node, devices, builder.status, cite=event)
+    devices = [booking.device for booking in allocations[0].devices]
+    return running.issue_start(placed, allocations[0].node, devices, builder.status, cite=event)
 
 
 def _request(member: DecisionBuilder, fleet: FleetView) -> Request:

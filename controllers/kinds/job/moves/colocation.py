@@ -30,11 +30,11 @@ from rmctl.resources.values import changed
 class Departure:
     """The nodes that a group of co-located jobs must leave.
 
-    `nodes` maps each node to the reason for leaving it. `claims` holds the other jobs' allocation IDs on those nodes.
+    `nodes` maps each node to the reason for leaving it. `allocation_ids` are those of the other jobs on these nodes.
     """
 
     nodes: Mapping[str, str] = field(default_factory=dict)
-    claims: tuple[str, ...] = ()
+    allocation_ids: tuple[str, ...] = ()
 
 
 def colocated_jobs(builder: DecisionBuilder) -> list[Sibling]:
@@ -58,14 +58,14 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
         return Departure()
     owners = {peer.job.owner for peer in others}
     nodes = [node for name in sorted(nodes_to_leave) if (node := view.fleet.node(name)) is not None]
-    claims = tuple(name for node in nodes for name, claim in node.claims.items() if claim.owner in owners)
-    if not reasons and not claims:
+    allocation_ids = tuple(name for node in nodes for name, claim in node.claims.items() if claim.owner in owners)
+    if not reasons and not allocation_ids:
         return Departure()
-    with view.fleet.without((*(claim.id for claim in builder.ended_claims), *claims)) as fleet:
+    with view.fleet.without((*(allocation.id for allocation in builder.ended_allocations), *allocation_ids)) as fleet:
         excluded = {**builder.facts.excluded, **reasons}
         request = placement_request(builder.job, builder.status, view, fleet, excluded, now=builder.now)
         result = plan(changed(request, second_chance=frozenset()), fleet, policy)
-    return Departure(reasons, claims) if result.placed else Departure()
+    return Departure(reasons, allocation_ids) if result.placed else Departure()
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:

@@ -271,8 +271,10 @@ def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
 
 
 def _target_devices(builder: DecisionBuilder, move: Move) -> tuple[str, ...]:
-    claims = (claim for claim in (*builder.view.allocations, *builder.reserved) if claim.id == move.target)
-    return next((tuple(booking.device for booking in claim.devices) for claim in claims), ())
+    allocations = (
+        allocation for allocation in (*builder.view.allocations, *builder.reserved) if allocation.id == move.target
+    )
+    return next((tuple(booking.device for booking in allocation.devices) for allocation in allocations), ())
 
 
 def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
@@ -297,8 +299,8 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     state = builder.states.get(move.target)
     begin = builder.view.effects.get(key.begin_key)
     if state is None:
-        claimed = any(claim.id == move.target for claim in builder.reserved)
-        return "ordered" if claimed else "over"
+        allocated = any(allocation.id == move.target for allocation in builder.reserved)
+        return "ordered" if allocated else "over"
     refused = begin is not None and begin.state == "rejected" and begin.code != CANCELLED
     if isinstance(state, ENDED) or refused:
         return "over"

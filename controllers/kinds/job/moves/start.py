@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing
 from rmctl.controllers.kinds.job.allocation import (
-    claim_for,
+    allocation_for,
     gpu_index,
     placement_event,
     placement_request,
@@ -47,8 +47,8 @@ def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionB
 
 def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionBuilder | None:
     """Start moving the job to an instance with its new spec. Return None if no other node fits."""
-    claim, status = builder.wanted_claim, builder.status
-    assert claim is not None
+    allocation, status = builder.wanted_allocation, builder.status
+    assert allocation is not None
     if builder.facts.conflicts:
         return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
     move = Move(
@@ -56,12 +56,12 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
         number=status.moves_made + 1,
         strategy=strategy,
         steps=(move_record.step_now(builder, "placing"),),
-        source=claim.instance,
-        source_node=claim.node,
+        source=allocation.instance,
+        source_node=allocation.node,
         fingerprint=run_fingerprint(builder.job.spec),
     )
     peers = format_peers(builder.job.spec.peers) | status.peers  # so that changes to new references are detected
-    preparing = _claim_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
+    preparing = _allocate_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
     return None if isinstance(preparing, str) else preparing
 
 
@@ -93,7 +93,7 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_without_target(builder, verdict)
     if move.phase == "pending":
         builder = move_record.enter(move_record.with_fields(builder, reason=""), "placing")
-    target = _claim_target(builder)
+    target = _allocate_target(builder)
     if not isinstance(target, str):
         return target
     if move_record.is_timed_out(move_record.current_move(builder), builder.now):
@@ -127,7 +127,7 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
     return move_record.with_fields(permits.wait(builder, "move", verdict), reason=f"is waiting: {reason}")
 
 
-def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
+def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     """Schedule the new instance like a pending job, on any node but the source. On failure, return the reason."""
     job, view, move = builder.job, builder.view, move_record.current_move(builder)
     if view.pool is None:
@@ -137,7 +137,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     if blocker := colocation.colocation_blocker(builder, move.source_node):
         return blocker
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
-    with view.fleet.without(_claims_left_behind(builder)) as fleet:
+    with view.fleet.without(_allocations_left_behind(builder)) as fleet:
         assignment = _assign(builder, provisioner, fleet)
     if isinstance(assignment, str):
         return assignment
@@ -145,7 +145,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     assert placed is not None
     instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
     builder = launches.record(builder, assignment).adding(
-        ledger_changes=(Reserve(claim_for(builder, placed, str(instance)), assignment.request.labels),),
+        ledger_changes=(Reserve(allocation_for(builder, placed, str(instance)), assignment.request.labels),),
         events=(placement_event(placed, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
     )
     builder = move_record.with_fields(
@@ -161,14 +161,14 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     return move_record.enter(builder, "preparing", extra_seconds=boot_seconds)
 
 
-def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
+def _allocations_left_behind(builder: DecisionBuilder) -> list[str]:
     """Return the IDs of the allocations to treat as free when choosing a target node.
 
     These are the allocations that this job and its co-located jobs hold on the source node or on a failed target.
     """
     job, view = builder.job, builder.view
     owners = {f"{job.project}/{job.name}", *(peer.job.owner for peer in colocation.colocated_jobs(builder))}
-    names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
+    names = {allocation.node for allocation in view.allocations if _launch_problem(builder, allocation.node)}
     nodes = map(view.fleet.node, (move_record.current_move(builder).source_node, *sorted(names)))
     left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
     return list(
@@ -210,14 +210,17 @@ def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     move = move_record.current_move(builder)
     if move.phase != "preparing":
         return builder
-    claim = next((claim for claim in builder.view.allocations if claim.instance == move.target), None)
+    allocation = next(
+        (allocation for allocation in builder.view.allocations if allocation.instance == move.target), None
+    )
     state = builder.states.get(move.target or "")
-    if claim is not None:
-        problem = _launch_problem(builder, claim.node)
-        if problem or launches.has_reported_devices(builder, claim):
+    if allocation is not None:
+        problem = _launch_problem(builder, allocation.node)
+        if problem or launches.has_reported_devices(builder, allocation):
             return move_record.start_over(builder).adding(
-                ledger_changes=(Release(claim.id),) if isinstance(state, NotStarted) else (),
-                events=(Event("JobUpdated", f"cannot move to {claim.node}: {problem}", "Warning"),) * bool(problem),
+                ledger_changes=(Release(allocation.id),) if isinstance(state, NotStarted) else (),
+                events=(Event("JobUpdated", f"cannot move to {allocation.node}: {problem}", "Warning"),)
+                * bool(problem),
             )
     if not move.is_replacement and colocation.have_left(builder, move):
         return builder
