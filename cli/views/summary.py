@@ -20,7 +20,7 @@ ScopeMessage = Callable[[str, str], str]
 class Summary(NamedTuple):
     """A table row.
 
-    `document` has at least a kind and metadata. `sentence` and `facts` are set only when fetching a single resource.
+    `document` has at least a kind and metadata. `headline` and `facts` are set only when fetching a single resource.
     """
 
     document: Document

@@ -40,7 +40,7 @@ class PlacerContext:
 class Placed:
     """A successful placement.
 
-    `allocations` are this reservation's allocations. `claims` also cover the other reservations that were placed in the
+    `allocations` are this reservation's allocations. `ledger_changes` also cover other reservations placed in the
     same batch, and `wake` lists the reservations to enqueue.
     """
 
@@ -51,7 +51,7 @@ class Placed:
 
 @dataclass(frozen=True)
 class Pending:
-    """A failed placement. `claims` are for other reservations that were placed in the same batch."""
+    """A failed placement. `ledger_changes` are for other reservations that were placed in the same batch."""
 
     reason: str
     ledger_changes: tuple[Reserve, ...] = ()

@@ -43,7 +43,7 @@ class JobShare(NamedTuple):
 def bar(total: float, cap: float, claimed: float, label: str, shares: Sequence[JobShare] = ()) -> Bar:
     """Build a capacity bar. All amounts use the same unit. If `claimed` exceeds `total`, it fills the whole bar.
 
-    `claims` are drawn as separate segments if they add up to `claimed`.
+    `shares` are drawn as separate segments if they add up to `claimed`.
     """
     extent = max(total, cap, claimed, 0.0)
     if extent == 0:
