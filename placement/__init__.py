@@ -3,7 +3,7 @@
 from rmctl.placement.amounts import NOTHING, Amounts
 from rmctl.placement.claims import Granted, claim_for
 from rmctl.placement.devices.matching import Ask
-from rmctl.placement.devices.topology import WHOLE, Atom, NodeDevices, node_devices
+from rmctl.placement.devices.topology import WHOLE, DeviceView, NodeDevices, node_devices
 from rmctl.placement.errors import InvalidRequest, PlacementError
 from rmctl.placement.filters import Rejection
 from rmctl.placement.fleet import FleetView
@@ -22,7 +22,7 @@ from rmctl.placement.request import (
     permission_label,
     spoken,
 )
-from rmctl.placement.result import Answer, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
+from rmctl.placement.result import Outcome, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
 from rmctl.placement.search.search import place
 
 __all__ = [
@@ -35,16 +35,16 @@ __all__ = [
     "WEIGHTED",
     "WHOLE",
     "Amounts",
-    "Answer",
     "Ask",
-    "Atom",
     "Claim",
+    "DeviceView",
     "FleetView",
     "Forbid",
     "Granted",
     "InvalidRequest",
     "NodeDevices",
     "NodeView",
+    "Outcome",
     "Placed",
     "PlacementError",
     "Plan",

@@ -91,7 +91,7 @@ class FleetReader(Reader):
         """Return the node's devices as seen by the placer, in the order reported by the node."""
         return device_bookings.devices_of(self._tx, node)
 
-    def refusals(self, node: str, since: float) -> Sequence[EffectRecord]:
+    def rejections(self, node: str, since: float) -> Sequence[EffectRecord]:
         """Return the start commands that the node has rejected since a Unix time, oldest first.
 
         Rejections caused by an invalid job spec are excluded.
@@ -189,7 +189,7 @@ class FleetReader(Reader):
         """Return the latest provider catalogs for the pool's elastic tiers, keyed by tier name."""
         return current_catalogs(self._tx, pool, self.scheduling())
 
-    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]:
+    def launch_backoffs(self, pool: str) -> Sequence[LaunchBackoff]:
         """Return the locations that currently have insufficient capacity for an instance type."""
         return machines.list_unavailable(self._tx, pool)
 

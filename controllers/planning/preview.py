@@ -22,7 +22,7 @@ from rmctl.controllers.planning.bundle_change import (
     release,
     stops_first,
 )
-from rmctl.controllers.planning.dependency_preview import claims_of, describe_waits, ended_entries
+from rmctl.controllers.planning.dependency_preview import allocations_of, describe_waits, ended_entries
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_holds, describe_position
@@ -64,7 +64,7 @@ class Explanation:
     changes that would make the job schedulable, each verified by a trial placement.
     """
 
-    sentence: str
+    message: str
     nodes: tuple[tuple[str, str], ...]
     would_fit: tuple[Suggestion, ...]
     command: str | None = None
@@ -85,8 +85,8 @@ class Preview:
     job: str
     node: str | None
     tier: str | None
-    sentence: str
-    answer: str = "unschedulable"
+    message: str
+    outcome: str = "unschedulable"
     """One of runs, completed, dropped, restarts, placed, provision, scheduled, queued or unschedulable."""
     would_fit: tuple[str, ...] = ()
     tree: str = ""
@@ -145,11 +145,11 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
     job_trace = trace_of(result, request, view, policy)
     if position and turn is not None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
-        return Explanation(job_trace.sentence, nodes, (), None, result.rejections, position)
+        return Explanation(job_trace.message, nodes, (), None, result.rejections, position)
     is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
     suggestions = would_fit(request, view, policy) if is_stuck else ()
     command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
-    return Explanation(job_trace.sentence, _nodes(job_trace, {}), suggestions, command, result.rejections)
+    return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, command, result.rejections)
 
 
 def _nodes(job_trace: Trace, holds: dict[str, str]) -> tuple[tuple[str, str], ...]:
@@ -179,7 +179,7 @@ def preview(
     last = [desired for desired in in_order if desired.key.wire in change.held]
 
     def place(desired: ExpectedJob) -> Preview:
-        with planned.view.without(claims_of(ended_entries(reader, bundle, desired), bundle.project, planned.view)):
+        with planned.view.without(allocations_of(ended_entries(reader, bundle, desired), bundle.project, planned.view)):
             result = _preview_job(reader, bundle, desired, change, planned, traced=traced)
         return replace(result, waits_for=", ".join(describe_waits(reader, bundle, change, desired)))
 
@@ -187,19 +187,19 @@ def preview(
     for desired in last:
         release(reader, change.jobs[desired.key.wire], planned.view)
     placed |= {desired.key: place(desired) for desired in last}
-    for members in partial_gangs(active, lambda desired: placed[desired.key].answer):
-        misfit = next(placed[member.key] for member in members if placed[member.key].answer in NOT_PLACED)
+    for members in partial_gangs(active, lambda desired: placed[desired.key].outcome):
+        misfit = next(placed[member.key] for member in members if placed[member.key].outcome in NOT_PLACED)
         for member in members:
             planned.withdraw(f"preview/{member.key.wire}", member.key.display_name)
-            if placed[member.key].answer in NOT_PLACED:
+            if placed[member.key].outcome in NOT_PLACED:
                 placed[member.key] = replace(placed[member.key], would_fit=())  # these consider one member only
             else:
-                sentence = f"its gang is placed as a whole, and {misfit.job} does not fit"
-                placed[member.key] = Preview(member.key.display_name, None, None, sentence, misfit.answer)
+                message = f"its gang is placed as a whole, and {misfit.job} does not fit"
+                placed[member.key] = Preview(member.key.display_name, None, None, message, misfit.outcome)
         specs = [SiblingSpec(Ref("job", member.key.wire, bundle.project), member.spec) for member in members]
         if waiting := check_gang(reader, planned, specs, change.jobs.get(members[0].key.wire)):
             for member in members:
-                placed[member.key] = replace(placed[member.key], sentence=waiting.reason, answer=waiting.answer)
+                placed[member.key] = replace(placed[member.key], message=waiting.reason, outcome=waiting.outcome)
     return tuple(
         replace(
             placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))
@@ -234,9 +234,9 @@ def _preview_job(
     warnings = tuple(array_preview.spec_warnings(reader, job, spec))
     if not remaining:
         retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
-        sentence, answer = (retry, "dropped") if failed else ("has completed", "completed")
-        return Preview(name, None, None, sentence, answer, warnings=warnings)
-    if nodes := [claim.node for claim in reader.allocations(uid=job.uid)] if job is not None else []:
+        message, outcome = (retry, "dropped") if failed else ("has completed", "completed")
+        return Preview(name, None, None, message, outcome, warnings=warnings)
+    if nodes := [allocation.node for allocation in reader.allocations(uid=job.uid)] if job is not None else []:
         first = Preview(name, min(nodes), None, "is running its tasks", "runs")
     else:
         first = _placed(reader, bundle, desired, change, planned, traced=traced)
@@ -291,7 +291,9 @@ def _placed(
     changed = change.restarts(desired) or desired.spec.tasks is not None
     provisioner = _provisioner(pool, None if changed else job, desired.spec, planned, reader)
     policy = provisioner.policy
-    allocated = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
+    allocated = (
+        {allocation.id: allocation.node for allocation in reader.allocations(uid=job.uid)} if job is not None else {}
+    )
     if job is not None and changed:
         release(reader, job, view)
     pin = None if job is None else job.status.data_node
@@ -327,9 +329,9 @@ def _placed(
     turn = job_turn(reader, planned, pool, ref, desired.spec, job)
     with view.with_claims([] if turn is None or allocated else turn.held_claims()):
         _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
-    kept_running = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
+    running_warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
     if turn is not None and (waiting := check_job(reader, planned, turn, desired.spec, request, policy, placed)):
-        return Preview(name, None, None, waiting.reason, waiting.answer, tree=trace_text, warnings=kept_running)
+        return Preview(name, None, None, waiting.reason, waiting.outcome, tree=trace_text, warnings=running_warnings)
     if placed is not None and machine is not None:
         placed = placed._replace(node=planned.add(pool, machine, reader).name)
     match placed:
@@ -367,7 +369,7 @@ def _placed(
                 would_fit=suggestions,
                 tree=trace_text,
                 missing=missing,
-                warnings=kept_running,
+                warnings=running_warnings,
             )
 
 
@@ -457,13 +459,13 @@ def _scheduled(
     base = Preview(
         name, None, None, f"{when}; would not fit now: {describe_plan(result)}", tree=tree, times=tuple(times)
     )
-    match result.answer:
+    match result.outcome:
         case Placed(node=node, tier=tier):
             message = f"{when}; would fit on {node} now"
-            return replace(base, node=node, tier=tier, sentence=message, answer="scheduled")
+            return replace(base, node=node, tier=tier, message=message, outcome="scheduled")
         case Provision(tier=tier):
             message = f"{when}; would need a new instance now{_too_late(schedule, pool, tier)}"
-            return replace(base, tier=tier, sentence=message, answer="scheduled")
+            return replace(base, tier=tier, message=message, outcome="scheduled")
         case _:
             return base
 

@@ -107,7 +107,7 @@ class JobStage:
     missing_secret: str | None = None
     drains: dict[str, Drain] = field(default_factory=dict)
     fleet: FleetView = field(default_factory=FleetView)
-    unheard: frozenset[str] = frozenset()
+    unconnected: frozenset[str] = frozenset()
     agents_expected: bool = False
     clock_set_at: float | None = None
     migrations: list[Migration] = field(default_factory=list)
@@ -117,7 +117,7 @@ class JobStage:
     abandoned: frozenset[str] = frozenset()
     ending: dict[str, float] = field(default_factory=dict)
     scheduling: Scheduling = DEFAULT_SCHEDULING
-    sold_out: list[LaunchBackoff] = field(default_factory=list)
+    launch_backoffs: list[LaunchBackoff] = field(default_factory=list)
     spent: float = 0.0
     machines: dict[str, LaunchRequest] = field(default_factory=dict)
     gone: bool = False
@@ -192,13 +192,13 @@ class JobStage:
             missing_secret=self.missing_secret,
             drains=dict(self.drains),
             fleet=self.fleet,
-            unheard=self.unheard,
+            unconnected=self.unconnected,
             agents_expected=self.agents_expected,
             migrations=tuple(self.migrations),
             slots=tuple(self.slots.values()),
             interrupted=self.interrupted,
             scheduling=self.scheduling,
-            supply=Supply(sold_out=tuple(self.sold_out), spent=self.spent),
+            supply=Supply(launch_backoffs=tuple(self.launch_backoffs), spent=self.spent),
             urgent=self.urgent,
             abandoned=self.abandoned,
             evicting=dict(self.ending),
@@ -244,7 +244,7 @@ class JobStage:
     def commit(self, decision: Decision) -> None:
         status = decision.status
         assert isinstance(status, JobStatus)
-        for claim in decision.claims:
+        for claim in decision.ledger_changes:
             match claim:
                 case Release(allocation_id=allocation):
                     self.allocations.pop(allocation, None)
@@ -258,7 +258,7 @@ class JobStage:
             self.nodes[machine.node] = NodeState(machine.node, connected=False, machine="m5.large of aws")
         for guard in decision.guards:
             match guard:
-                case TakeSlot(slot=slot, most=limit):
+                case TakeSlot(slot=slot, limit=limit):
                     self.slots[slot.uid] = replace(slot, taken=limit is not None)
                 case FreeSlot(uid=uid):
                     self.slots.pop(uid, None)

@@ -47,10 +47,10 @@ def placement_request(
     return placement_requests.request_for(
         job.ref,
         job.spec,
-        [sibling.mate for sibling in view.siblings],
+        [sibling.job for sibling in view.siblings],
         fleet,
         ever_ran=status.ever_ran,
-        excluded={**dict.fromkeys(view.unheard, messages.NOT_CONNECTED), **refused, **avoided, **lost},
+        excluded={**dict.fromkeys(view.unconnected, messages.NOT_CONNECTED), **refused, **avoided, **lost},
         second_chance=_second_chances(status, view, refusals, now) - lost.keys(),
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view),
@@ -67,7 +67,7 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
     refused = {refusal.node for refusal in refusals}
     fallbacks = avoided if status.excluded_cause == "failed" else frozenset()
     if status.plans or not fallbacks:
-        fallbacks |= view.unheard - refused
+        fallbacks |= view.unconnected - refused
     if now is not None and status.plans:
         # More retries would keep a cloud instance from ever becoming idle.
         retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
@@ -79,8 +79,8 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
 
 def _data_of_group(job: Job, view: JobView) -> str | None:
     """Return the node that holds a co-located job's volumes, if any."""
-    group = (sibling for sibling in view.siblings if sibling.mate.spec.role == job.spec.role)
-    data_nodes = (sibling.data_node for sibling in group if sibling.mate.spec.job_name in job.spec.co_locate_with)
+    group = (sibling for sibling in view.siblings if sibling.job.spec.role == job.spec.role)
+    data_nodes = (sibling.data_node for sibling in group if sibling.job.spec.job_name in job.spec.co_locate_with)
     return next((node for node in data_nodes if node is not None), None)
 
 
@@ -100,19 +100,21 @@ def gpu_index(placed: Placed) -> int | None:
 
 def gpu_index_on(node: NodeView | None, devices: Sequence[str]) -> int | None:
     """Like `gpu_index`, for devices that have been allocated already."""
-    board = None if node is None else node.board
-    if board is None:
+    node_devices = None if node is None else node.board
+    if node_devices is None:
         return None
-    indexes = (board.ids.index(device) for device in devices if device in board.ids)
-    return next((board.layout.positions[index] for index in indexes if board.layout.kinds[index] == GPU), None)
+    indexes = (node_devices.ids.index(device) for device in devices if device in node_devices.ids)
+    return next(
+        (node_devices.layout.positions[index] for index in indexes if node_devices.layout.kinds[index] == GPU), None
+    )
 
 
 def with_placement(
-    builder: DecisionBuilder, claim: Allocation, tier: str | None, reservation: TakenFrom | None
+    builder: DecisionBuilder, allocation: Allocation, tier: str | None, reservation: TakenFrom | None
 ) -> DecisionBuilder:
     """Record in the status that the desired instance has this allocation, and count a restart that was owed."""
-    restarts, node = builder.status.restarts, builder.view.fleet.node(claim.node)
-    devices = tuple(booking.device for booking in claim.devices)
+    restarts, node = builder.status.restarts, builder.view.fleet.node(allocation.node)
+    devices = tuple(booking.device for booking in allocation.devices)
     devices = () if are_planned(devices) else devices
     return builder.with_status(
         restarts=updated(restarts, at=(*restarts.at, builder.now)) if builder.status.owes_restart else restarts,
@@ -122,10 +124,10 @@ def with_placement(
         planned_at=None,
         plans=0,
         next_node=None,
-        node=claim.node,
+        node=allocation.node,
         tier=tier,
         zone=None if node is None else node.zone or None,
-        instance_id=claim.instance,
+        instance_id=allocation.instance,
         instance_key=builder.job.spec.role,
         devices=devices,
         gpu_index=gpu_index_on(node, devices),
@@ -139,7 +141,7 @@ def reservation_of(placed: Placed) -> TakenFrom | None:
     return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
 
 
-def claim_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
+def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
     job, spec, inside = builder.job, builder.job.spec, placed.inside
     amounts = placement_requests.amounts_of(spec)
     return Allocation(
@@ -153,7 +155,7 @@ def claim_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Alloca
         cores=amounts.cores,
         memory_mib=amounts.memory_mib,
         ports=spec.requirements.host_ports,
-        exclusive=placement_requests.exclusive(spec, [sibling.mate for sibling in builder.view.siblings]),
+        exclusive=placement_requests.exclusive(spec, [sibling.job for sibling in builder.view.siblings]),
         devices=tuple(Booking(device.id, device.units) for device in placed.devices),
         starts_at=builder.now if placed.devices or inside else None,
         ends_at=placement_requests.estimated_end(spec, builder.now) if inside is None else inside.end,

@@ -100,18 +100,18 @@ ENDED = (StartRefused, Exited, Missing, NodeLost)
 """States in which no process remains, so the allocation can be released."""
 
 
-def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
+def state_of(allocation: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
     """Return the instance's state. The agent's report takes precedence over the effect's outcome."""
-    row = view.instance(claim.instance)
+    row = view.instance(allocation.instance)
     if row is not None and not row.alive:
         return Exited(row) if spec.gang_size is None else _state_of_exited_member(row, view)
-    key = parse_id(claim.instance)
-    start = start_of(view, claim.instance)
+    key = parse_id(allocation.instance)
+    start = start_of(view, allocation.instance)
     if start is None and row is None:
         return NotStarted()
     if row is None and start is not None and start.state == "rejected":
         return StartRefused(start)
-    if is_lost_with_node(view.node(claim.node), spec, start):
+    if is_lost_with_node(view.node(allocation.node), spec, start):
         return NodeLost()
     if row is not None:
         return Running(row)
@@ -154,7 +154,7 @@ def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None
     gone = node.terminating_since is not None and not node.connected
     if gone and spec.on_disconnect == "replace" and not spec.node_service:
         return True
-    return node.lost and (node.given_up or may_replace_lost_instance(spec.on_disconnect, start))
+    return node.lost and (node.abandoned or may_replace_lost_instance(spec.on_disconnect, start))
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:
@@ -182,7 +182,7 @@ def _report_due(start: EffectRecord) -> float:
 
 def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
     """Return True if an instance may still be alive on a node that is not reporting it."""
-    return not node.given_up and not (node.lost and fenced(start))
+    return not node.abandoned and not (node.lost and fenced(start))
 
 
 def unconfirmed_starts(view: JobView) -> list[EffectRecord]:

@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.kinds.job import instances, launches, messages, queueing, reservation_wait, running, shared_node
 from rmctl.controllers.kinds.job.allocation import (
     RECORDED_FIELDS,
-    claim_for,
+    allocation_for,
     placement_event,
     placement_request,
     reservation_of,
@@ -123,7 +123,7 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return waiting
     if schedule is not None:
         return schedule(_without_lost_data(builder), pool)
-    if builder.job.is_held_back and not builder.ended_claims:
+    if builder.job.is_held_back and not builder.ended_allocations:
         return join_backlog(builder)
     placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
@@ -137,27 +137,29 @@ def join_backlog(builder: DecisionBuilder) -> DecisionBuilder:
     return _pending(builder).report(ready, next_reconcile=builder.now)
 
 
-def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
+def may_return(builder: DecisionBuilder, allocation: Allocation) -> bool:
     """Return True if the instance on a lost node may still be running, and could be kept if the node comes back.
 
     This is False with `onDisconnect: stop`, because the instance has stopped by now. It is also False if an operator
     has abandoned the node, if its machine is being terminated, or if the rest of its gang has to stop anyway.
     """
-    node, spec = builder.view.node(claim.node), builder.job.spec
+    node, spec = builder.view.node(allocation.node), builder.job.spec
     return (
         spec.on_disconnect == "replace"
         and spec.gang_size is None
-        and not node.given_up
+        and not node.abandoned
         and node.terminating_since is None
     )
 
 
-def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
+def move_or_wait(
+    builder: DecisionBuilder, without_allocation: DecisionBuilder, allocation: Allocation
+) -> DecisionBuilder:
     """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may come back.
 
     `without_claim` is the state that the builder would be in if that instance were abandoned.
     """
-    unplaced = reconcile_unplaced(without_claim)
+    unplaced = reconcile_unplaced(without_allocation)
     if not unplaced.needs_capacity:
         return unplaced
     newly_pending, pending = builder.status.phase != "pending", unplaced.status
@@ -166,11 +168,11 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
             name: getattr(pending, name)
             for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "queue", "node")
         },
-        instance_id=claim.instance,
+        instance_id=allocation.instance,
         observed_generation=pending.observed_generation,
     )
     events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
-    return changed(unplaced, status=waiting.status, claims=builder.claims, events=events)
+    return changed(unplaced, status=waiting.status, ledger_changes=builder.ledger_changes, events=events)
 
 
 def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder:
@@ -194,7 +196,7 @@ def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
-    return any(claim.must_vacate(builder.now) for claim in builder.ended_claims)
+    return any(allocation.must_vacate(builder.now) for allocation in builder.ended_allocations)
 
 
 def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
@@ -231,7 +233,7 @@ def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
         return []
     if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
         return []
-    return [sibling for sibling in builder.view.siblings if sibling.mate.spec.role == "primary"]
+    return [sibling for sibling in builder.view.siblings if sibling.job.spec.role == "primary"]
 
 
 def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
@@ -249,8 +251,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     provisioner = unlimited.for_job(builder.job, status, builder.now)
     policy = provisioner.policy
     departure = colocation.plan_departure(builder, policy)
-    left_behind = dict.fromkeys((*departure.claims, *shared_node.stale_claims(builder)))
-    without = [*(claim.id for claim in builder.ended_claims), *left_behind]
+    left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
+    without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
@@ -267,7 +269,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
         if held:
             payload["replay"]["ahead"] = [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held]
-        if not isinstance(result := assignment.plan.answer, Unschedulable):
+        if not isinstance(result := assignment.plan.outcome, Unschedulable):
             failure = None
         elif _is_over_limit(builder, request, fleet, unlimited.policy):
             failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
@@ -275,13 +277,13 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
             notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
             rejection = _pin_rejection(request, fleet, policy)
             problem = _describe_pin(builder, request, rejection) or _lacks_engines(builder, fleet, policy)
-            sentence = str(payload["sentence"])
+            message = str(payload["sentence"])
             if assignment.plan.nodes and _never_fits(builder, pool):
-                sentence = messages.with_never_fits(sentence)
+                message = messages.with_never_fits(message)
             failure = _Failure(
                 result.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
-                problem or f"{sentence}{notes}{launch_blocked_clause(request, fleet, policy)}",
+                problem or f"{message}{notes}{launch_blocked_clause(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
                 rejection,
                 result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
@@ -292,7 +294,9 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:
     """Return True if an unschedulable job would not fit in an empty pool. A queue would otherwise have accepted it."""
     view = builder.view
-    return view.turn is not None and pool.spec.elastic_tier is None and not (view.unheard or builder.status.refusals)
+    return (
+        view.turn is not None and pool.spec.elastic_tier is None and not (view.unconnected or builder.status.refusals)
+    )
 
 
 def _assign(builder: DecisionBuilder, provisioner: Provisioner, request: Request, fleet: FleetView) -> Assignment:
@@ -342,7 +346,11 @@ def _preferred_node(builder: DecisionBuilder) -> str | None:
     This is the node that was launched for the job and has just reported its GPUs or, failing that, the node that has
     already pulled the job's image.
     """
-    booted = (claim.node for claim in builder.ended_claims if launches.has_reported_devices(builder, claim))
+    booted = (
+        allocation.node
+        for allocation in builder.ended_allocations
+        if launches.has_reported_devices(builder, allocation)
+    )
     return next(booted, builder.status.next_node)
 
 
@@ -351,7 +359,7 @@ def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView,
     pool = builder.view.pool
     if pool is None or not hourly_limit(builder.job, builder.status, pool, builder.now):
         return False
-    return isinstance(place(request, fleet, unlimited).answer, Provision)
+    return isinstance(place(request, fleet, unlimited).outcome, Provision)
 
 
 def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -367,7 +375,7 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
         message = f"its data was on {node}, which no longer exists; {remedy}"
         ready = condition("Ready", False, "DataLost", message)
         return _pending(builder).report(ready, stalled=("DataLost", message), next_reconcile=retry_at)
-    if spec.data_node is None or not builder.view.node(spec.data_node).given_up:
+    if spec.data_node is None or not builder.view.node(spec.data_node).abandoned:
         return None
     message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start without that data"
     return _pending(builder).report(condition("Ready", False, "DataLost", message), next_reconcile=retry_at)
@@ -376,7 +384,7 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
     """Unpin the job from the node that holds its volumes if an operator has abandoned that node."""
     node = builder.status.data_node
-    if node is None or not builder.view.node(node).given_up:
+    if node is None or not builder.view.node(node).abandoned:
         return builder
     event = Event("JobUpdated", starting_over(node), "Warning")
     return builder.with_status(data_node=None).adding(events=(event,))
@@ -424,18 +432,18 @@ def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) ->
     """Return True if the pool's spending limit is the only thing that prevents a launch."""
     budgets = policy.budgets if policy.provisioning else ()
     return bool(budgets) and not isinstance(
-        place(request, fleet, policy.with_budget(budgets[-1])).answer, Unschedulable
+        place(request, fleet, policy.with_budget(budgets[-1])).outcome, Unschedulable
     )
 
 
 def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
     """Return True if the job fits only on nodes that lack its program, so that waiting will not help."""
     refused = {refusal.node for refusal in known_refusals(builder.status, builder.now)}
-    if not refused or builder.view.unheard:
+    if not refused or builder.view.unconnected:
         return False
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
     result = plan(changed(request, excluded=excluded), fleet, policy)
-    fits = not isinstance(result.answer, Unschedulable)
+    fits = not isinstance(result.outcome, Unschedulable)
     return fits and not any(rejection.filter in TRANSIENT_FILTERS for rejection in result.rejections)
 
 
@@ -449,10 +457,10 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         "now": builder.now,
         **builder.facts.seen,
         **({"scheduling": settings} if settings else {}),
-        **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
+        **({"unheard": len(builder.view.unconnected)} if builder.view.unconnected else {}),
         **(
-            {"soldOut": [entry.__dict__ for entry in builder.view.supply.sold_out]}
-            if builder.view.supply.sold_out
+            {"soldOut": [entry.__dict__ for entry in builder.view.supply.launch_backoffs]}
+            if builder.view.supply.launch_backoffs
             else {}
         ),
         **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
@@ -467,9 +475,11 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     assert placement is not None
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
-    claim, event = claim_for(builder, placement, str(instance)), placement_event(placement, payload)
-    placed = with_placement(builder.releasing_claims(), claim, placement.tier, reservation_of(placement))
-    placed = placed.adding(claims=(Reserve(claim, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder))
+    allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
+    placed = with_placement(builder.releasing_allocations(), allocation, placement.tier, reservation_of(placement))
+    placed = placed.adding(
+        ledger_changes=(Reserve(allocation, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder)
+    )
     return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
 
@@ -520,7 +530,7 @@ def _next_plan_at(builder: DecisionBuilder) -> float:
     view = builder.view
     times = [builder.now + retry_seconds(view.waiting_jobs)]
     if view.waiting_jobs <= LARGE_BACKLOG:
-        times += [entry.until for entry in view.supply.sold_out if entry.code == SKIPPED]
+        times += [entry.until for entry in view.supply.launch_backoffs if entry.code == SKIPPED]
     return min(times)
 
 
@@ -537,7 +547,7 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
     spec = builder.job.spec
     refs = []
     for other in builder.view.siblings:
-        other_spec = other.mate.spec
+        other_spec = other.job.spec
         grouped = other_spec.role == spec.role and other_spec.job_name in spec.co_locate_with
         backup = spec.role == "primary" and other_spec.role == "backup"
         if other.is_pending and (grouped or backup) and (other.untried or not only_untried):
@@ -548,7 +558,7 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
 def _pending(builder: DecisionBuilder) -> DecisionBuilder:
     since = builder.status.waiting_since
     return (
-        builder.releasing_claims()
+        builder.releasing_allocations()
         .without_instance()
         .with_status(phase="pending", waiting_since=builder.now if since is None else since)
     )

@@ -46,19 +46,21 @@ def track_data(builder: DecisionBuilder) -> DecisionBuilder:
     if spec.data_node is not None and not spec.keeps_own_data and node != spec.data_node:
         return builder if node is None else builder.with_status(data_node=None)
     if node is not None:
-        is_gone = node == spec.data_node and builder.view.node(node).given_up
+        is_gone = node == spec.data_node and builder.view.node(node).abandoned
         return builder.with_status(data_node=None) if is_gone else builder
-    used = next((claim.node for claim in builder.view.allocations if _has_stored_data(builder, claim)), None)
+    used = next(
+        (allocation.node for allocation in builder.view.allocations if _has_stored_data(builder, allocation)), None
+    )
     return builder if used is None else builder.with_status(data_node=used)
 
 
-def _has_stored_data(builder: DecisionBuilder, claim: Allocation) -> bool:
-    row = builder.view.instance(claim.instance)
-    if row is None or row.started_at is None or builder.view.node(claim.node).given_up:
+def _has_stored_data(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    row = builder.view.instance(allocation.instance)
+    if row is None or row.started_at is None or builder.view.node(allocation.node).abandoned:
         return False
-    if not builder.job.spec.keeps_data or (claim.instance == builder.wanted and not builder.outdated):
+    if not builder.job.spec.keeps_data or (allocation.instance == builder.wanted and not builder.outdated):
         return builder.job.spec.keeps_data
-    start = start_of(builder.view, claim.instance)
+    start = start_of(builder.view, allocation.instance)
     return start is not None and JobSpec.model_validate(start.request["spec"]).keeps_data
 
 
@@ -66,21 +68,21 @@ def data_node(builder: DecisionBuilder) -> str | None:
     """Return the node that holds the replica's data, even if the bundle has yet to bind the replica to it."""
     if not builder.job.spec.shares_replica:
         return None
-    nodes = (builder.status.data_node, builder.job.spec.data_node, *(job.data_node for job in _mates(builder)))
+    nodes = (builder.status.data_node, builder.job.spec.data_node, *(job.data_node for job in _replica_peers(builder)))
     return next(filter(None, nodes), None)
 
 
-def _mates(builder: DecisionBuilder) -> list[Job]:
+def _replica_peers(builder: DecisionBuilder) -> list[Job]:
     return co_located(builder.job, builder.view.sibling_jobs) if builder.job.spec.shares_replica else []
 
 
-def stale_claims(builder: DecisionBuilder) -> list[str]:
+def stale_allocations(builder: DecisionBuilder) -> list[str]:
     """Return the other jobs' allocations that must not attract this job, because those jobs will follow the replica.
 
     These are the allocations on a lost node, and those of instances that predate the shared network or volume.
     """
     fleet, nodes = builder.view.fleet, builder.view.nodes
-    placed = [(job, name) for job in _mates(builder) for name in fleet.nodes_of(owner_of(job.ref))]
+    placed = [(job, name) for job in _replica_peers(builder) for name in fleet.nodes_of(owner_of(job.ref))]
     home = {name for job, name in placed if job.status.shares_replica} | ({data_node(builder)} - {None})
     lost = {name for name, node in nodes.items() if node.lost}
     stale = [
@@ -93,13 +95,13 @@ def stale_claims(builder: DecisionBuilder) -> list[str]:
 
 def longest_stop_seconds(builder: DecisionBuilder) -> float:
     """Return how long the job may have to wait for the rest of its replica to stop."""
-    return max((job.spec.stop_grace_seconds for job in _mates(builder)), default=0.0)
+    return max((job.spec.stop_grace_seconds for job in _replica_peers(builder)), default=0.0)
 
 
 def find_straggler(builder: DecisionBuilder, node: str) -> Straggler | None:
     """Return a job that must stop on another node before this job may start on `node`."""
-    mates = (job for job in _mates(builder) if job.status.shares_replica)
-    return next((Straggler(job, name) for job in mates for name in _occupied_nodes(builder, job) if name != node), None)
+    peers = (job for job in _replica_peers(builder) if job.status.shares_replica)
+    return next((Straggler(job, name) for job in peers for name in _occupied_nodes(builder, job) if name != node), None)
 
 
 def _occupied_nodes(builder: DecisionBuilder, job: Job) -> Iterator[str]:

@@ -59,7 +59,7 @@ class NodeState:
     name: str
     silent: bool = False
     lost: bool = False
-    given_up: bool = False
+    abandoned: bool = False
     """An operator has abandoned the node, or it is not registered."""
     connected: bool = True
     """The stream to its agent is open and carries heartbeats."""
@@ -84,7 +84,7 @@ class Sibling:
     """Another job in the same bundle. `untried` means that it is waiting for its first placement attempt."""
 
     ref: Ref
-    mate: SiblingSpec
+    job: SiblingSpec
     untried: bool = False
     is_pending: bool = False
     """The job is pending and may be scheduled."""
@@ -125,7 +125,7 @@ class JobView:
     """The drains of the job's nodes."""
     fleet: FleetView = field(default_factory=FleetView)
     scheduling: Scheduling = DEFAULT_SCHEDULING
-    unheard: frozenset[str] = frozenset()
+    unconnected: frozenset[str] = frozenset()
     """Nodes that may be down, because they have not connected since server startup while others in the pool have."""
     agents_expected: bool = False
     """The server has just started, and none of the pool's agents has connected yet."""
@@ -168,7 +168,7 @@ class JobView:
     """
 
     def node(self, name: str) -> NodeState:
-        return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
+        return self.nodes.get(name) or NodeState(name, silent=True, lost=True, abandoned=True, connected=False)
 
     def image_of_new_instance(self, name: str, now: float) -> str:
         """Return the machine image of a recently launched cloud instance, or "" for any other node.
@@ -187,7 +187,7 @@ class JobView:
 
 def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
-    unheard, all_unheard = reader.unconnected_nodes(job.spec.pool)
+    unconnected, all_unconnected = reader.unconnected_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
@@ -212,8 +212,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         outranked=reader.is_outranked(job),
         turn=None if job.spec.node_service else reader.turn(job),
         scheduling=reader.scheduling(),
-        unheard=frozenset() if all_unheard else unheard,
-        agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
+        unconnected=frozenset() if all_unconnected else unconnected,
+        agents_expected=all_unconnected and reader.now < reader.server_started_at + RECONNECT_SECONDS,
         unbooked=reader.unbooked_reservations(job.spec.pool, job.project),
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
         replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],
@@ -303,7 +303,9 @@ def _node_names(
     job: Job, allocations: Sequence[Allocation], instances: Sequence[Instance], effects: Mapping[str, EffectRecord]
 ) -> set[str]:
     """Return the nodes that may hold an instance of the job, or its volumes."""
-    names = {claim.node for claim in allocations} | {instance.node for instance in instances if instance.alive}
+    names = {allocation.node for allocation in allocations} | {
+        instance.node for instance in instances if instance.alive
+    }
     if job.spec.on_disconnect != "replace":
         names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
     return names.union(filter(None, (job.status.data_node, job.spec.data_node)))
@@ -392,7 +394,7 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
         name=node.name,
         silent=silent,
         lost=status.phase == "lost" and not returned,
-        given_up=status.given_up,
+        abandoned=status.given_up,
         connected=connected and not silent,
         silent_since=since,
         address=status.address or "",

@@ -95,9 +95,9 @@ def after_launch_failure(
         LaunchBackoff(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
         for instance_type, place in _affected(rule.scope, node, pool, tier, supply)
     )
-    entries = _merged(supply.sold_out, (changed(first, wasted_seconds=seconds), *others))
+    entries = _merged(supply.launch_backoffs, (changed(first, wasted_seconds=seconds), *others))
     entries = _merged(entries, tuple(_skipped_tiers(pool, entries, now)))
-    return tuple(entry for entry in entries if entry not in supply.sold_out)
+    return tuple(entry for entry in entries if entry not in supply.launch_backoffs)
 
 
 def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBackoff, ...]:
@@ -107,7 +107,7 @@ def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBac
     """
     return tuple(
         changed(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
-        for entry in supply.sold_out
+        for entry in supply.launch_backoffs
         if (entry.tier, entry.code) == (node.spec.tier, UNREACHABLE)
         and entry.until < now + UNREACHABLE_RENEWAL_SECONDS / 2
     )
@@ -125,7 +125,7 @@ def after_missing_gpus(
 
 
 def after_overstatement(
-    node: Node, shape: InstanceShape | None, claims: Sequence[Allocation], inventory: Inventory, now: float
+    node: Node, shape: InstanceShape | None, allocations: Sequence[Allocation], inventory: Inventory, now: float
 ) -> tuple[LaunchBackoff, ...]:
     """Avoid a type if a newly connected instance is too small for a job that it was launched for.
 
@@ -140,10 +140,10 @@ def after_overstatement(
             "vCPU",
             shape.total_capacity,
             inventory.capacity_milli / 1000,
-            [a.capacity_milli / 1000 for a in claims],
+            [a.capacity_milli / 1000 for a in allocations],
         ),
-        ("cores", "cores", shape.total_cores, inventory.cores, [a.cores for a in claims]),
-        ("memory", "MiB of memory", shape.memory_mib, inventory.memory_mib, [a.memory_mib for a in claims]),
+        ("cores", "cores", shape.total_cores, inventory.cores, [a.cores for a in allocations]),
+        ("memory", "MiB of memory", shape.memory_mib, inventory.memory_mib, [a.memory_mib for a in allocations]),
     ):
         if actual < declared and max(claimed, default=before.get(name, 0.0)) > actual:
             reason = f"{shape.instance_type} declares {declared:g} {unit}, but the instance has {actual:g}"

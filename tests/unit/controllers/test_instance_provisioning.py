@@ -97,7 +97,7 @@ def test_job_is_unschedulable_if_the_provider_is_not_configured():
 
 def test_zone_with_insufficient_capacity_is_skipped():
     env = elastic()
-    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
+    env.launch_backoffs.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
     env.run()
     assert [machine.spec["zone"] for machine in env.machines.values()] == ["b"]
 
@@ -124,7 +124,7 @@ def test_job_reports_an_exceeded_budget_and_launches_a_cheaper_type():
 def test_oci_instance_gets_a_zone_and_the_regional_subnet():
     env = elastic(kind="oci", machine={"image": "i", "subnets": ["net"]})
     env.scheduling = Scheduling(clouds=frozenset({"oci"}))
-    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
+    env.launch_backoffs.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
     env.run()
     (machine,) = env.machines.values()
     assert (machine.spec["zone"], machine.spec["subnet"]) == ("b", "net")
@@ -186,7 +186,7 @@ def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
 
 
 @pytest.mark.parametrize(
-    ("claims", "has", "reason"),
+    ("allocations", "has", "reason"),
     [
         ([an_allocation(3000)], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, but the instance has 2"),
         ([], {"capacity_milli": 2000}, "m5.large declares 4 vCPU, but the instance has 2"),  # the job has left already
@@ -200,19 +200,19 @@ def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
         ([an_allocation()], {"memory_mib": 7700}, None),
     ],
 )
-def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, reason):
+def test_type_with_overstated_capacity_is_avoided_in_every_zone(allocations, has, reason):
     shape = {**SHAPE, "totalCapacity": 4, "totalCores": 4}
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [shape]}])
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
-    waiting = NodeView(pool=pool, effects=started, allocations=claims or [an_allocation(3000)])
+    waiting = NodeView(pool=pool, effects=started, allocations=allocations or [an_allocation(3000)])
     booting = a_machine(NodeController().decide(a_machine(), waiting, Facts(NOW)).status)
-    booted = replace(waiting, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
+    booted = replace(waiting, facts=replace(facts(NOW, **has), node="spot-1"), allocations=allocations)
     decision = NodeController().decide(booting, booted, Facts(NOW))
     backoffs = () if reason is None else (LaunchBackoff("local", "spot", "m5.large", "", NOW + 3600, reason),)
     assert avoided_places_of(decision) == backoffs
     assert avoided_places_of(NodeController().decide(a_machine(decision.status), booted, Facts(NOW + 1))) == ()
     env = elastic()
-    env.sold_out += backoffs
+    env.launch_backoffs += backoffs
     env.run()
     assert len(env.machines) == (reason is None)
 
@@ -223,7 +223,9 @@ def test_full_tier_and_insufficient_capacity_are_reported():
     full = "the pool has no nodes; tier spot cannot launch an instance: it is at its node limit (0 of 0)"
     assert env.condition_tuple("Unschedulable") == ("True", "NoFit", full)
     env = elastic(zones=["a"])
-    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
+    env.launch_backoffs.append(
+        LaunchBackoff("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity")
+    )
     env.run()
     avoided = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
     assert (

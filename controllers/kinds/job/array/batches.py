@@ -100,7 +100,7 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
         elif taken := dispenser.take(slot, _batch_size(slot, fair_share)):
             array.send(taken[0], SlotCommand(slot.instance, taken[1]))
             prolonged += _prolonged(array, slot)
-    array.builder = array.builder.adding(claims=prolonged)
+    array.builder = array.builder.adding(ledger_changes=prolonged)
 
 
 def _must_close(array: ArrayState, slot: Slot) -> bool:
@@ -117,9 +117,13 @@ def _batch_size(slot: Slot, fair_share: int) -> int:
 
 def _prolonged(array: ArrayState, slot: Slot) -> list[Prolong]:
     """Move the estimated end of a slot with a time limit, so that it covers the next batch."""
-    claim = array.allocations[slot.instance]
+    allocation = array.allocations[slot.instance]
     end = placement_requests.estimated_end(array.job.spec, array.builder.now)
-    return [Prolong(claim, end)] if end is not None and claim.end_is_estimate and end != claim.ends_at else []
+    return (
+        [Prolong(allocation, end)]
+        if end is not None and allocation.end_is_estimate and end != allocation.ends_at
+        else []
+    )
 
 
 def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
@@ -136,7 +140,7 @@ def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
         devices = tuple(booking.device for booking in array.allocations[slot.instance].devices)
         if node is None or not node.booted or are_planned(devices):
             continue  # the node enqueues the job once it has booted
-        if slot.node in builder.view.unheard:
+        if slot.node in builder.view.unconnected:
             array.requeue(CONNECT_POLL_SECONDS)
         elif not dispenser.has_tasks_for(slot):
             array.requeue(RETRY_SECONDS)

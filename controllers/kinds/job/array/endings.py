@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.decision import is_draining_node
 from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
-from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, RejectedStart
+from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.kinds.job.stopping import DISCONNECTED_CHECK_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, is_stop, slot_number
@@ -112,7 +112,9 @@ def interrupt_slots(array: ArrayState) -> None:
     """Stop the slots that may not finish their current task."""
     job, now, evicting = array.job, array.builder.now, array.view.job.evicting
     stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
-    reservation_ends = {claim.id: claim.reserved_until for claim in array.allocations.values() if claim.inside}
+    reservation_ends = {
+        allocation.id: allocation.reserved_until for allocation in array.allocations.values() if allocation.inside
+    }
     if not (stop_now or array.is_discarding or evicting or reservation_ends):
         return
     for slot in list(array.slots.values()):
@@ -147,14 +149,14 @@ def release_slots(array: ArrayState) -> None:
     for slot in done:
         del array.slots[slot.number]
         array.ledger.remove(slot)
-    array.builder = array.builder.adding(claims=[Release(slot.instance) for slot in done])
+    array.builder = array.builder.adding(ledger_changes=[Release(slot.instance) for slot in done])
     array.has_released = True
     array.requeue()
 
 
 def _will_not_start(array: ArrayState, slot: Slot) -> bool:
-    builder, claim, node = array.builder, array.allocations.get(slot.instance), array.view.job.node(slot.node)
-    if claim is None or slot.version != array.version or not (array.may_assign and array.pending):
+    builder, allocation, node = array.builder, array.allocations.get(slot.instance), array.view.job.node(slot.node)
+    if allocation is None or slot.version != array.version or not (array.may_assign and array.pending):
         return True
     return (
         len(array.slots) > array.max_slots
@@ -162,8 +164,8 @@ def _will_not_start(array: ArrayState, slot: Slot) -> bool:
         or bool(node.failed_machine)
         or node.silent
         or is_draining_node(builder, slot.node)
-        or claim.must_vacate(builder.now)
-        or launches.has_reported_devices(builder, claim)
+        or allocation.must_vacate(builder.now)
+        or launches.has_reported_devices(builder, allocation)
     )
 
 
@@ -176,7 +178,7 @@ def _could_not_run(slot: Slot) -> bool:
 def _avoid_node(array: ArrayState, slot: Slot) -> None:
     """Treat the slot's failure as a rejected start, which delays the next slot or fails the job."""
     builder = array.builder
-    start = RejectedStart(slot.node, slot.rejection or NEVER_RAN, slot.reason)
+    start = SlotRefusal(slot.node, slot.rejection or NEVER_RAN, slot.reason)
     image = builder.view.image_of_new_instance(slot.node, builder.now)
     result = restart_policy.after_refusal(array.job, builder.status, start, builder.now, image)
     array.builder = changed(builder, status=result.status).adding(events=result.events)

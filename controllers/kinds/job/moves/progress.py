@@ -27,7 +27,7 @@ from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import (
     FAILURE,
     RULES,
-    rejection_event,
+    refusal_event,
     with_new_run,
     with_refusal,
 )
@@ -218,7 +218,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
     elif observed.target == "over":
         reason += _describe_target_failure(target)
     if isinstance(target, StartRefused) and refused:
-        builder = builder.adding(events=(rejection_event(target.record),))
+        builder = builder.adding(events=(refusal_event(target.record),))
     image = builder.view.image_of_new_instance(move.target_node or "", builder.now)
     rejected = next((record for record in _starts_of_target(builder, move) if record.state == "rejected"), None)
     if image and rejected is not None and not move.is_replacement:
@@ -255,7 +255,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         paused=pause is not None and pause.state == "applied",
         booting=_is_booting(builder, move),
         late=move_record.is_timed_out(move, builder.now),
-        abort=_handover_rejection(builder, move) or ("" if follows else _abort_reason(builder, move)),
+        abort=_handover_refusal(builder, move) or ("" if follows else _abort_reason(builder, move)),
     )
 
 
@@ -271,8 +271,10 @@ def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
 
 
 def _target_devices(builder: DecisionBuilder, move: Move) -> tuple[str, ...]:
-    claims = (claim for claim in (*builder.view.allocations, *builder.reserved) if claim.id == move.target)
-    return next((tuple(booking.device for booking in claim.devices) for claim in claims), ())
+    allocations = (
+        allocation for allocation in (*builder.view.allocations, *builder.reserved) if allocation.id == move.target
+    )
+    return next((tuple(booking.device for booking in allocation.devices) for allocation in allocations), ())
 
 
 def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
@@ -297,8 +299,8 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     state = builder.states.get(move.target)
     begin = builder.view.effects.get(key.begin_key)
     if state is None:
-        claimed = any(claim.id == move.target for claim in builder.reserved)
-        return "ordered" if claimed else "over"
+        allocated = any(allocation.id == move.target for allocation in builder.reserved)
+        return "ordered" if allocated else "over"
     refused = begin is not None and begin.state == "rejected" and begin.code != CANCELLED
     if isinstance(state, ENDED) or refused:
         return "over"
@@ -327,7 +329,7 @@ def _progress_of(builder: DecisionBuilder, move: Move, row: Instance) -> TargetS
             return "ordered"
 
 
-def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
+def _handover_refusal(builder: DecisionBuilder, move: Move) -> str:
     """Return the reason if an agent rejected the output handover, or an empty string."""
     records = builder.view.effects
     for name in ("pause", "apply"):
