@@ -46,8 +46,8 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.batch import BatchRoutes
 from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes
-from rmctl.api.http.resources.logs import LogRoutes
-from rmctl.api.http.resources.planning import PlanRoutes
+from rmctl.api.http.resources.job_logs import LogRoutes
+from rmctl.api.http.resources.plan import PlanRoutes
 from rmctl.api.http.resources.records import RecordRoutes
 from rmctl.api.http.resources.tasks import TaskRoutes
 from rmctl.api.http.services import Services

@@ -19,7 +19,7 @@ from rmctl.api.http.openapi.schemas import (
 )
 from rmctl.api.http.resources.batch_delete import PRECONDITIONS
 from rmctl.api.http.resources.patches import MEDIA
-from rmctl.api.http.resources.resource_list import REF_KEYS
+from rmctl.api.http.resources.request_refs import REF_KEYS
 from rmctl.resources.canonical_json import Document, canonical, without
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 from rmctl.resources.kind import Kind, KindSchema

@@ -17,11 +17,11 @@ from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, field_ownership, limits, resource_list, writes
-from rmctl.api.http.resources.admission import copy_fleet, preview_admission
+from rmctl.api.http.resources import batch, field_ownership, request_refs, request_size, writes
 from rmctl.api.http.resources.attached_secrets import with_current_revisions
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
-from rmctl.api.http.resources.planning import plan_document
+from rmctl.api.http.resources.placement_preview import copy_fleet, preview_admission
+from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import warn_of_empty_volumes
 from rmctl.api.http.roles import action_paths
@@ -105,7 +105,7 @@ class UndoRoutes(RouteGroup):
             return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
 
         # A small request can result in a large write, so the request size cannot decide whether to prevalidate.
-        prevalidate = len(undo_requests) > 1 or undo_requests[0].ref.kind in limits.ALWAYS_PREVALIDATED
+        prevalidate = len(undo_requests) > 1 or undo_requests[0].ref.kind in request_size.ALWAYS_PREVALIDATED
         result, warnings = await self._threads.write(undo, dry_run=dry_run, prevalidate=prevalidate)
         return messages.json_response(result, warnings=warnings)
 
@@ -143,14 +143,14 @@ def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
 
 def read_undo_requests(body: Any) -> tuple[list[UndoRequest], bool]:
     """Return (undo requests, dry-run flag). Raises a 400 problem if the body is invalid."""
-    entries, dry_run = resource_list.read(body, GENERATION_KEYS, MAX_RESOURCES)
+    entries, dry_run = request_refs.read(body, GENERATION_KEYS, MAX_RESOURCES)
     requests = list(map(_read_undo_request, entries))
     if len({request.ref for request in requests}) < len(requests):
         raise bad_request("resources: must not contain duplicates")
     return requests, dry_run
 
 
-def _read_undo_request(entry: resource_list.Entry) -> UndoRequest:
+def _read_undo_request(entry: request_refs.Entry) -> UndoRequest:
     for key in GENERATION_KEYS:
         number = entry.fields.get(key)
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number < 1):
@@ -170,7 +170,7 @@ def undo_all(
     """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind."""
     steps = batch.write_all((request.ref, partial(choose_generation, tx, request)) for request in requests)
     specs = {step.ref: step.target.document for step in steps}
-    limits.check(specs, planned=planned)
+    request_size.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)
     written = batch.write_all((step.ref, partial(_revert, tx, step, options, caller, lookups)) for step in steps)
     return list(zip(steps, written, strict=True))

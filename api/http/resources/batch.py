@@ -17,9 +17,9 @@ from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import attached_secrets, limits, writes
-from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, preview_admission
+from rmctl.api.http.resources import attached_secrets, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
+from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
@@ -141,7 +141,7 @@ async def read_request(request: Request, files: SecretFiles | None, *, planned: 
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
-        prevalidate = limits.needs_prevalidation(specs, limits.check(specs, planned=planned))
+        prevalidate = request_size.needs_prevalidation(specs, request_size.check(specs, planned=planned))
         return Batch(options, submissions, prevalidate), body.get("secrets")
 
     batch, entries = await messages.parse_with(read, await messages.body(request))
@@ -171,7 +171,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
     if not isinstance(documents, list) or not documents:
         raise bad_request("documents: expected a non-empty list of objects")
     if len(documents) > MAX_DOCUMENTS:
-        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=limits.SPLIT_HINT)
+        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=request_size.SPLIT_HINT)
     dry_run = body.get("dryRun")
     if dry_run not in (None, False, True, "", "All"):
         raise bad_request('dryRun: expected true, false or "All"')

@@ -11,7 +11,7 @@ from starlette.routing import Route
 from rmctl.api.http import envelope, messages, projects
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources import resource_list, writes
+from rmctl.api.http.resources import request_refs, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.volumes import lost_volumes
 from rmctl.api.http.services import Caller
@@ -43,7 +43,7 @@ class BatchDeleteRoutes(RouteGroup):
     async def post(self, request: Request) -> Response:
         resolve_kind = str if STORED_NAMES_HEADER in request.headers else registry.resolve
         body = await messages.document(request)
-        entries, dry_run = resource_list.read(body, PRECONDITIONS, MAX_DELETIONS_PER_REQUEST, resolve_kind)
+        entries, dry_run = request_refs.read(body, PRECONDITIONS, MAX_DELETIONS_PER_REQUEST, resolve_kind)
         deletions = list(map(_read_preconditions, entries))
         caller = messages.caller(request)
         projects.check_refs(caller, (deletion.ref for deletion in deletions))
@@ -57,7 +57,7 @@ class BatchDeleteRoutes(RouteGroup):
         return messages.json_response(result, warnings=warnings)
 
 
-def _read_preconditions(entry: resource_list.Entry) -> DeletionRequest:
+def _read_preconditions(entry: request_refs.Entry) -> DeletionRequest:
     uid, version = (entry.fields.get(key) for key in PRECONDITIONS)
     if uid is not None and not isinstance(uid, str):
         raise bad_request(f"{entry.path}.uid: expected a string, got {envelope.quoted(uid)}")

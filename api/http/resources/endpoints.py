@@ -15,7 +15,7 @@ from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import limits, lists, patches, tables, watches, writes
+from rmctl.api.http.resources import lists, patches, request_size, tables, watches, writes
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
@@ -170,8 +170,8 @@ class ResourceRoutes(RouteGroup):
             return written, show(tx, written.resource), pause_warnings(tx)
 
         prevalidate = (
-            kind_of(request).name in limits.ALWAYS_PREVALIDATED
-            or len(await messages.body(request)) > limits.SMALL_BODY_BYTES
+            kind_of(request).name in request_size.ALWAYS_PREVALIDATED
+            or len(await messages.body(request)) > request_size.SMALL_BODY_BYTES
         )
         written, document, pause_notices = await self._threads.write(
             write_and_audit, dry_run=options.dry_run, prevalidate=prevalidate

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, OutputUnavailable, Source
+from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source
 from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput

@@ -22,7 +22,7 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import deletions, field_ownership, migrations, rules
+from rmctl.api.http.resources import deletion_checks, field_ownership, migrations, validation
 from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.blob_references import missing_blobs
 from rmctl.api.http.resources.references import (
@@ -121,8 +121,8 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     """Create a resource. Raises Problem, with reason AlreadyExists if the name is taken."""
     live = resources.find(tx, submission.ref)
     if live is not None:
-        raise deletions.still_deleting(tx, live, options.caller) if live.deleting else already_exists(live.ref)
-    warnings = rules.ignored_fields(None, submission)
+        raise deletion_checks.still_deleting(tx, live, options.caller) if live.deleting else already_exists(live.ref)
+    warnings = validation.ignored_fields(None, submission)
     warnings += [
         f"metadata.{name} is ignored when a resource is created"
         for name, value in (("uid", submission.uid), ("resourceVersion", submission.resource_version))
@@ -138,11 +138,11 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
 def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> WriteResult:
     """Replace a resource, preserving its system labels. Raises Problem, with reason NotFound if it does not exist."""
     live = get_live(tx, submission.ref, None)
-    rules.check_preconditions(live, submission)
+    validation.check_preconditions(live, submission)
     system_labels = {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}
     desired = merge.without_nulls(submission.owned_fields)
     desired["labels"] = {**system_labels, **desired["labels"]}
-    return _update(tx, live, desired, options, lookups, rules.ignored_fields(live, submission))
+    return _update(tx, live, desired, options, lookups, validation.ignored_fields(live, submission))
 
 
 def apply(
@@ -157,9 +157,9 @@ def apply(
     ref = submission.ref
     live = resources.find(tx, ref)
     if not submission.kind.applied:
-        raise rules.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be applied")
-    rules.check_preconditions(live, submission)
-    warnings = rules.ignored_fields(live, submission)
+        raise validation.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be applied")
+    validation.check_preconditions(live, submission)
+    warnings = validation.ignored_fields(live, submission)
     rows = {} if live is None else managed_fields.texts(tx, live.uid)
     inputs = None if live is None else (live.uid, live.generation, live.labels, live.annotations, rows)
     merged = options.memo.get_or_compute(
@@ -187,7 +187,7 @@ def _merge(
 ) -> _MergeResult:
     """Compute an apply without side effects. `rows` are the resource's `managed_fields` rows. Raises Problem."""
     manager, desired = options.manager, merge.without_nulls(submission.owned_fields)
-    errors = rules.system_label_errors(live, desired["labels"])
+    errors = validation.system_label_errors(live, desired["labels"])
     if errors:
         raise invalid(errors, submission.ref)
     desired["labels"] = {key: value for key, value in desired["labels"].items() if not key.startswith(SYSTEM)}
@@ -224,11 +224,11 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
     """Patch the live resource. Raises Problem or NotFound."""
     live = resources.get(tx, ref)
     submission, desired = patch(tx, live)
-    rules.check_preconditions(live, submission)
-    errors = rules.removed_system_label_errors(live, desired["labels"] or {})
+    validation.check_preconditions(live, submission)
+    errors = validation.removed_system_label_errors(live, desired["labels"] or {})
     if errors:
         raise invalid(errors, ref)
-    return _update(tx, live, desired, options, lookups, rules.ignored_fields(live, submission))
+    return _update(tx, live, desired, options, lookups, validation.ignored_fields(live, submission))
 
 
 def roll_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> WriteResult:
@@ -252,12 +252,12 @@ def delete(
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
         raise stale(ref, resource_version, live.resource_version)
-    rules.check_deletion(tx, live)
+    validation.check_deletion(tx, live)
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
     lost_volumes = () if after is None else warn_of_lost_volumes(tx, after)
-    return Deletion(live, after, (*lost_volumes, *deletions.warn_of_template_users(tx, live, caller)))
+    return Deletion(live, after, (*lost_volumes, *deletion_checks.warn_of_template_users(tx, live, caller)))
 
 
 def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
@@ -285,10 +285,10 @@ def _update(
     before = field_ownership.owned_fields(live)
     manager = options.manager
     if live.ref.kind == "job":
-        problem = rules.job_write_problem(live, live.ref, before, desired)
+        problem = validation.job_write_problem(live, live.ref, before, desired)
         if problem:
             raise problem
-        manager = rules.VERBS_MANAGER
+        manager = validation.VERBS_MANAGER
     written, store_warnings = _store(tx, live.ref, live, desired, options, lookups)
     if written is not live:
         field_ownership.store_update(
@@ -321,9 +321,9 @@ def _store(
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
     if live is not None and live.deletion_timestamp is not None and not (moved and ref.kind == "bundle"):
-        raise deletions.still_deleting(tx, live, options.caller)
+        raise deletion_checks.still_deleting(tx, live, options.caller)
     checked = _ValidatedSpec(spec)
-    errors = rules.system_label_errors(live, labels)
+    errors = validation.system_label_errors(live, labels)
     if moved:
         check = partial(_check_spec, ref, live, spec, options)
         inputs = (spec, None if live is None else live.document)
@@ -336,7 +336,7 @@ def _store(
         raise invalid([*errors, *checked.errors], ref)
     spec, warnings = checked.document, list(checked.warnings)
     if live is None and ref.kind == "job":
-        raise rules.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be created")
+        raise validation.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be created")
     if live is None:
         system = migrations.system_fields(tx, ref, spec) if ref.kind == "migration" else migrations.NO_FIELDS
         labels = {**labels, **system.labels}
@@ -364,8 +364,8 @@ def _check_spec(
 ) -> _ValidatedSpec:
     """Validate a new or changed spec. The store is read only through `lookups`, so that the result can be cached."""
     _check_size(ref, spec)
-    spec, parsed, malformed, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
-    errors = [*malformed, *(() if live is None else rules.immutable_errors(live, spec))]
+    spec, parsed, malformed, warnings = validation.check_spec(ref.kind, spec, options.validation, new=live is None)
+    errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)
     before = None if live is None else live.spec

@@ -7,7 +7,6 @@ import threading
 import httpx
 import pytest
 
-from rmctl.api.http.resources import planning
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.tier_catalog import TierCatalog, query_of
@@ -40,7 +39,7 @@ def test_only_a_caller_who_may_apply_the_pool_causes_a_lookup() -> None:
 
 
 def test_a_plan_does_not_wait_for_a_provider_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planning, "CATALOG_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("rmctl.api.http.resources.plan.CATALOG_TIMEOUT_SECONDS", 0.01)
     released = threading.Event()
     try:
         with serving(preview_catalogs=lambda _pool: released.wait() and {}, tokens=TOKENS) as served:

@@ -14,8 +14,8 @@ from starlette.routing import Route
 from rmctl.api.http import messages, queries, roles
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.resources import batch, writes
-from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.cloud.catalog_report import catalog_status

@@ -17,8 +17,8 @@ from starlette.routing import Route
 from rmctl.api.http import keepalive, queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, OutputUnavailable, Source, gap
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, OutputUnavailable, Source, gap
 from rmctl.api.http.resources.task_logs import TaskOutput, find_task_log
 from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
