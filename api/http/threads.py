@@ -122,7 +122,7 @@ class Threads:
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "http-write")
         self._groups: dict[asyncio.AbstractEventLoop, WriteGroups] = defaultdict(lambda: WriteGroups(self._write_all))
         self._dry_runs = _DraftPool(store, "http-plan")
-        self._prevalidations = _DraftPool(store, "http-rehearse")
+        self._rehearsals = _DraftPool(store, "http-rehearse")
         """Separate from the dry-run pool, so that viewers cannot delay real writes."""
 
     async def read(self, fn: Callable[[Tx], T]) -> T:
@@ -132,10 +132,10 @@ class Threads:
 
         return await asyncio.get_running_loop().run_in_executor(self._readers, snapshot)
 
-    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, prevalidate: bool = False) -> T:
+    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
         """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.
 
-        If `prevalidate` is true, `fn` first runs on a draft, so that a rejected request never takes the write lock. The
+        If `rehearse` is true, `fn` first runs on a draft, so that a rejected request never takes the write lock. The
         real write then reuses the draft's merges and validation (`memo.py`) and batches its lookups (`read_ahead.py`).
         `fn` may raise RehearsalOutdated a limited number of times to repeat the draft run.
         """
@@ -144,13 +144,13 @@ class Threads:
                 message = f"{MAX_DRY_RUNS} plans and dry runs are already in progress"
                 raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
             return await self._dry_runs.run(fn)
-        return await (self._write_prevalidated(fn) if prevalidate else self._write_grouped(fn))
+        return await (self._write_rehearsed(fn) if rehearse else self._write_grouped(fn))
 
-    async def _write_prevalidated(self, fn: Callable[[Tx], T]) -> T:
+    async def _write_rehearsed(self, fn: Callable[[Tx], T]) -> T:
         reads = ReadSet()
         with_read_ahead = partial(_with_read_ahead, fn, reads)
         while True:
-            await self._prevalidations.run(fn, reads)
+            await self._rehearsals.run(fn, reads)
             with suppress(RehearsalOutdated):
                 return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))
 
@@ -177,7 +177,7 @@ class Threads:
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()
-        self._prevalidations.close()
+        self._rehearsals.close()
 
 
 def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:

@@ -104,9 +104,9 @@ class UndoRoutes(RouteGroup):
             ]
             return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
 
-        # A small request can result in a large write, so the request size cannot decide whether to prevalidate.
-        prevalidate = len(undo_requests) > 1 or undo_requests[0].ref.kind in request_size.ALWAYS_PREVALIDATED
-        result, warnings = await self._threads.write(undo, dry_run=dry_run, prevalidate=prevalidate)
+        # A small request can result in a large write, so the request size cannot decide whether to rehearse.
+        rehearse = len(undo_requests) > 1 or undo_requests[0].ref.kind in request_size.ALWAYS_REHEARSED
+        result, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
         return messages.json_response(result, warnings=warnings)
 
     async def guard(self, request: Request) -> Response:

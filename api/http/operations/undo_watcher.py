@@ -76,7 +76,7 @@ class UndoWatcher:
             return
         write = partial(settle, guard_id=guard.id, options=WriteOptions("rmctl"), criteria=self._services.criteria)
         try:
-            await self._threads.write(write, prevalidate=isinstance(verdict, Undo))
+            await self._threads.write(write, rehearse=isinstance(verdict, Undo))
         except Problem as problem:
             if problem.code in TRANSIENT_CODES:
                 raise

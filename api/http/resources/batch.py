@@ -35,7 +35,7 @@ from rmctl.store.auth import secret_retention
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
-from rmctl.store.replay import Replay
+from rmctl.store.rehearsal import Rehearsal
 from rmctl.store.resource_rows import RESOURCES
 from rmctl.store.specs.generations import OPERATIONS
 
@@ -49,7 +49,7 @@ DocumentProblems = list[tuple[int, Problem]]
 class Batch(NamedTuple):
     options: WriteOptions
     submissions: list[Submission]
-    prevalidate: bool
+    rehearse: bool
 
 
 class BatchRoutes(RouteGroup):
@@ -66,7 +66,7 @@ class BatchRoutes(RouteGroup):
             raise bad_request("admission: requires dryRun; or use `POST /apis/rmctl/v1/plan`, which is read-only")
         if not options.dry_run:
             await self._store_secret_values(submissions, options)
-        replay = new_replay() if rehearse and not options.dry_run else None
+        rehearsal = new_rehearsal() if rehearse and not options.dry_run else None
 
         # `Threads.write` passes this function to a worker thread, where the store's writer calls it inside a
         # transaction that may be shared with other requests' writes.
@@ -78,7 +78,7 @@ class BatchRoutes(RouteGroup):
             tx: Tx,
         ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str]]:
             fleet = copy_fleet(tx, self._services) if wants_admission else None
-            written = apply(tx, submissions, options, self._services.criteria, audited=caller, replay=replay)
+            written = apply(tx, submissions, options, self._services.criteria, audited=caller, rehearsal=rehearsal)
             changed = [(result.resource, result.outcome == "configured" and result.spec_changed) for result in written]
             return (
                 written,
@@ -88,7 +88,7 @@ class BatchRoutes(RouteGroup):
             )
 
         written, preview, pause_notices, guards = await self._threads.write(
-            apply_and_audit, dry_run=options.dry_run, prevalidate=rehearse
+            apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
         respond = partial(_response, written, preview, pause_notices, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
@@ -109,8 +109,8 @@ class BatchRoutes(RouteGroup):
         await self._threads.run_writing(partial(attached_secrets.store_values, values, files))
 
 
-def new_replay() -> Replay[writes.WriteResult]:
-    return Replay(lambda written, resource: changed(written, resource=resource))
+def new_rehearsal() -> Rehearsal[writes.WriteResult]:
+    return Rehearsal(lambda written, resource: changed(written, resource=resource))
 
 
 def _response(
@@ -141,8 +141,8 @@ async def read_request(request: Request, files: SecretFiles | None, *, planned: 
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
-        prevalidate = request_size.needs_prevalidation(specs, request_size.check(specs, planned=planned))
-        return Batch(options, submissions, prevalidate), body.get("secrets")
+        rehearse = request_size.needs_rehearsal(specs, request_size.check(specs, planned=planned))
+        return Batch(options, submissions, rehearse), body.get("secrets")
 
     batch, entries = await messages.parse_with(read, await messages.body(request))
     if entries is None:
@@ -216,12 +216,12 @@ def apply(
     criteria: Sequence[str] = (),
     *,
     audited: Caller | None = None,
-    replay: Replay[writes.WriteResult] | None = None,
+    rehearsal: Rehearsal[writes.WriteResult] | None = None,
 ) -> list[writes.WriteResult]:
     """Apply all documents atomically, and return the results in document order.
 
-    If `audited` is set, the writes are recorded in the audit log under that caller. `replay` lets the real write reuse
-    the writes made during prevalidation.
+    If `audited` is set, the writes are recorded in the audit log under that caller. `rehearsal` lets the real write
+    reuse the writes made on the draft.
 
     Raises a single Problem that combines the errors of all documents. If custom kind definitions must be evaluated
     first, raises a single Unresolved whose callback evaluates all of them.
@@ -237,9 +237,10 @@ def apply(
 
     def write_or_replay(submission: Submission) -> writes.WriteResult:
         ref = submission.ref
-        if replay is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
+        if rehearsal is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
             return write(submission)
-        return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
+        is_current = partial(writes.is_still_admitted, ref, options, lookups)
+        return rehearsal.run(tx, ref, partial(write, submission), is_current)
 
     def write_with_secret(submission: Submission) -> writes.WriteResult:
         warnings = attached_secrets.warn_of_missed_restart(tx, submission)
@@ -247,11 +248,11 @@ def apply(
         written = write_or_replay(submission)
         return written if secret is None else changed(written, secret=secret).with_warnings(warnings)
 
-    if replay is not None:
+    if rehearsal is not None:
         refs = [submission.ref for submission in submissions]
         if RESOURCES.may_have_kind(tx, "node-service"):  # admission looks for one with each bundle's name
             refs += [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]
-        replay.begin(tx, refs)
+        rehearsal.begin(tx, refs)
     return write_all((submission.ref, partial(write_with_secret, submission)) for submission in submissions)
 
 
@@ -310,8 +311,8 @@ def result_document(written: writes.WriteResult) -> Document:
     hint = written.hint or _schedule_hint(written.resource)
     if hint:
         result["hint"] = hint
-    if written.kept:
-        result["kept"] = [field._asdict() for field in written.kept]
+    if written.retained:
+        result["kept"] = [field._asdict() for field in written.retained]
     return {**result, "object": to_wire(written.resource)}
 
 

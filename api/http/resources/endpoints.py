@@ -169,12 +169,12 @@ class ResourceRoutes(RouteGroup):
             audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
             return written, show(tx, written.resource), pause_warnings(tx)
 
-        prevalidate = (
-            kind_of(request).name in request_size.ALWAYS_PREVALIDATED
+        rehearse = (
+            kind_of(request).name in request_size.ALWAYS_REHEARSED
             or len(await messages.body(request)) > request_size.SMALL_BODY_BYTES
         )
         written, document, pause_notices = await self._threads.write(
-            write_and_audit, dry_run=options.dry_run, prevalidate=prevalidate
+            write_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
         code = 201 if written.outcome == "created" else 200
         response = await self._respond(

@@ -19,9 +19,9 @@ SMALL_DOCUMENTS = 32
 SMALL_JOBS = 64
 SMALL_JOB_BYTES = 256 * 1024
 SMALL_BODY_BYTES = 16 * 1024
-"""A single-resource write with a larger body is prevalidated."""
-ALWAYS_PREVALIDATED = ("reservation", "template")
-"""Kinds that are prevalidated regardless of size.
+"""A single-resource write with a larger body is rehearsed."""
+ALWAYS_REHEARSED = ("reservation", "template")
+"""Kinds that are rehearsed regardless of size.
 
 A reservation that will be rejected must not wait for the writer, and a template can affect any number of bundles.
 """
@@ -53,10 +53,10 @@ def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
     return size
 
 
-def needs_prevalidation(specs: Mapping[Ref, Document], size: Size) -> bool:
-    """Return True if a write should first be validated outside the writer. Small writes are faster without this."""
+def needs_rehearsal(specs: Mapping[Ref, Document], size: Size) -> bool:
+    """Return True if a write should first be rehearsed on a draft. Small writes are faster without this."""
     is_large = len(specs) > SMALL_DOCUMENTS or size.jobs > SMALL_JOBS or size.job_bytes > SMALL_JOB_BYTES
-    return is_large or any(ref.kind in ALWAYS_PREVALIDATED for ref in specs)
+    return is_large or any(ref.kind in ALWAYS_REHEARSED for ref in specs)
 
 
 def measure(specs: Mapping[Ref, Document]) -> Size:

@@ -74,7 +74,7 @@ class WriteResult:
     warnings: tuple[str, ...] = ()
     interrupted: Interrupted = UNINTERRUPTED
     hint: str = ""
-    kept: tuple[field_ownership.RetainedField, ...] = ()
+    retained: tuple[field_ownership.RetainedField, ...] = ()
     """Fields that retained another manager's value."""
     changes: tuple[SpareChange, ...] = ()
     """For a spare pool, the fields that changed."""
@@ -109,7 +109,7 @@ class _MergeResult(NamedTuple):
 
     fields: Document
     owners: Mapping[str, str]
-    kept: tuple[field_ownership.RetainedField, ...] = ()
+    retained: tuple[field_ownership.RetainedField, ...] = ()
     moved: bool = True
     """Whether the spec changes."""
 
@@ -174,11 +174,11 @@ def apply(
     if written.generation != live.generation:
         warnings += _warn_of_undone(tx, undone, written)
     result = _result(tx, live, written, warnings, options, lookups)
-    return replace_with(result, kept=merged.kept) if merged.kept else result
+    return replace_with(result, retained=merged.retained) if merged.retained else result
 
 
 def is_still_admitted(ref: Ref, options: WriteOptions, lookups: References) -> bool:
-    """Return True if the lookups made while prevalidating this write are still current."""
+    """Return True if the lookups made while rehearsing this write are still current."""
     return options.memo.is_valid(("spec", ref), lookups)
 
 

@@ -102,7 +102,7 @@ def test_a_large_apply_is_rehearsed_again_after_a_concurrent_change(served, monk
         return real(*arguments, **options)
 
     touched = Ref("bundle", "busy-7", "default")
-    monkeypatch.setattr("rmctl.store.replay.MAX_OUTDATED", 0)
+    monkeypatch.setattr("rmctl.store.rehearsal.MAX_OUTDATED", 0)
     monkeypatch.setattr(writes, "apply", apply)
     items = served.apply(*bundles("busy", 40, command=["other"])).json()["items"]
     assert names == ["http-rehearse"] * (40 + 1)

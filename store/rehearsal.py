@@ -61,7 +61,7 @@ class _Recording(NamedTuple, Generic[T]):
     event_ids: range
 
 
-class Replay(Generic[T]):
+class Rehearsal(Generic[T]):
     """The writes of one request, at most one per resource. They are recorded on a draft, and replayed in the writer."""
 
     def __init__(self, with_resource: Callable[[T, AnyResource], T]) -> None:
@@ -69,7 +69,7 @@ class Replay(Generic[T]):
         self._with_resource = with_resource
         self._recordings: dict[Ref, _Recording[T]] = {}
         self._snapshot = 0
-        self._rehearsals = 0
+        self._attempts = 0
         self._touched: set[Ref | str] | None = None
 
     def begin(self, tx: Tx, refs: Sequence[Ref]) -> None:
@@ -81,11 +81,11 @@ class Replay(Generic[T]):
                 ref: recording for ref, recording in self._recordings.items() if not self._is_touched(ref, recording)
             }
             self._snapshot = changes.head(tx)
-            self._rehearsals += 1
+            self._attempts += 1
             _expect_reads(tx, [ref for ref in refs if ref not in self._recordings])
         elif is_usable:
             outdated = sum(self._is_touched(ref, recording) for ref, recording in self._recordings.items())
-            if outdated > MAX_OUTDATED and self._rehearsals < MAX_REHEARSALS:
+            if outdated > MAX_OUTDATED and self._attempts < MAX_REHEARSALS:
                 raise RehearsalOutdated
 
     def run(self, tx: Tx, ref: Ref, write: Callable[[], T], is_current: Callable[[], bool]) -> T:

@@ -27,7 +27,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
 from rmctl.store.errors import RehearsalOutdated
 from rmctl.store.maintenance import memory_audit
-from rmctl.store.replay import MAX_REHEARSALS
+from rmctl.store.rehearsal import MAX_REHEARSALS
 from rmctl.store.specs import generations, managed_fields
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry
@@ -42,7 +42,7 @@ class Apply:
 
     def __init__(self, documents: list[dict[str, Any]], manager: str = "rmctl") -> None:
         self._submissions, self._options = batch.read_submissions(documents), WriteOptions(manager)
-        self._replay = batch.new_replay()
+        self._rehearsal = batch.new_rehearsal()
         self._read_ahead: Callable[[], ReadAhead | None] = lambda: None
 
     def rehearse(self, store: Store) -> Apply:
@@ -58,7 +58,7 @@ class Apply:
             f"{self._options.manager}-{len(self._submissions)}-{self._submissions[0].ref}-{next(numbers)}"
         )
         tx.read_ahead = tx.read_ahead or self._read_ahead()
-        return batch.apply(tx, self._submissions, self._options, audited=Caller("me"), replay=self._replay)
+        return batch.apply(tx, self._submissions, self._options, audited=Caller("me"), rehearsal=self._rehearsal)
 
 
 def bundles(number: int, program: str = "a", label: str = "a") -> list[dict[str, Any]]:
@@ -170,7 +170,7 @@ def test_a_rehearsal_does_not_look_up_node_services_if_there_are_none(store):
 
 
 def test_an_outdated_rehearsal_is_repeated_a_few_times(store, monkeypatch):
-    monkeypatch.setattr("rmctl.store.replay.MAX_OUTDATED", 0)
+    monkeypatch.setattr("rmctl.store.rehearsal.MAX_OUTDATED", 0)
     store.write(Apply([a_document("pool", "local"), *bundles(1)]))
     request = Apply(bundles(1, "b"))
     for _ in range(MAX_REHEARSALS - 1):
