@@ -124,8 +124,17 @@ def job_display_name(job: str) -> str:
 
 def display_ref(kind: str, name: str) -> str:
     """Return `kind/name` in display form, which can be pasted into another command."""
+    return f"{kind}/{to_display_name(kind, name)}"
+
+
+def to_display_name(kind: str, name: str) -> str:
+    return job_display_name(name) if kind == "job" else name
+
+
+def from_display_name(kind: str, name: str) -> str:
+    """Return the stored form of a name. Only a job's display name differs from it."""
     key = job_key(name) if kind == "job" else None
-    return f"{kind}/{key.display_name if key else name}"
+    return key.wire if key else name
 
 
 class Ref(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, TypeVar, cast
 
-from rmctl.controllers.admission.checks import Lookups
+from rmctl.controllers.admission.lookups import Lookups
 
 T = TypeVar("T")
 Reads = dict[tuple[str, tuple[Hashable, ...]], object]

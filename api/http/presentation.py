@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from rmctl.api.http.envelope import DEFAULT_PROJECT
+from rmctl.api.http.presenters.base import Tiers
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import NodeStatus
@@ -13,7 +14,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire
-from rmctl.store import nodes
+from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 
 CORRUPT = "its database row is corrupt"
@@ -55,3 +56,7 @@ def add_agent_facts(document: Document, facts: NodeFacts | None) -> Document:
     if facts.inventory.agent_version:
         reported["agentVersion"] = facts.inventory.agent_version
     return {**document, "status": {**document.get("status", {}), **reported}}
+
+
+def read_tiers(tx: Tx) -> Tiers:
+    return {pool.name: tier.name for pool in resources.list_all(tx, "pool") if (tier := pool.spec.fixed_tier)}

@@ -11,7 +11,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.cli.server.settings import ListedService, ServerSettings
-from rmctl.controllers.admission.checks import NODE_SERVICES
+from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.canonical_json import Document
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx

@@ -1,1 +1,1 @@
-"""Checks that a spec must pass before it is stored, and that involve other resources."""
+"""Each kind's `validate` hook: the checks that a spec must pass after its schema, in a module named after the kind."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from rmctl.controllers.admission.checks import expected_jobs
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Broken, BundleStatus

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from rmctl.api.http.resources.references import References
-from rmctl.controllers.admission.checks import expected_jobs
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources

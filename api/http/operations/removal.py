@@ -7,8 +7,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
-from rmctl.api.http.resources import validation, writes
+from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.volumes import warn_of_lost_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
@@ -44,7 +45,7 @@ def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Docume
     resource_rows.repair_rows(tx, ref)
     live = writes.get_live(tx, ref, uid)
     if not live.deleting or live.ref.kind == "node":  # a node that is being deleted may still have jobs
-        validation.check_deletion(tx, live, now=True)
+        hooks_of(ref.kind).validate_deletion(tx, live, True)
     warnings = warn_of_lost_volumes(tx, live)
     leftovers: list[Document] = []
     for resource in (*resources.children(tx, live.uid), live):

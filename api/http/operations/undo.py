@@ -20,6 +20,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, request_refs, request_size, writes
 from rmctl.api.http.resources.attached_secrets import with_current_revisions
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
+from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.placement_preview import copy_fleet, preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
@@ -105,7 +106,7 @@ class UndoRoutes(RouteGroup):
             return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
 
         # A small request can result in a large write, so the request size cannot decide whether to rehearse.
-        rehearse = len(undo_requests) > 1 or undo_requests[0].ref.kind in request_size.ALWAYS_REHEARSED
+        rehearse = len(undo_requests) > 1 or hooks_of(undo_requests[0].ref.kind).always_rehearsed
         result, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
         return messages.json_response(result, warnings=warnings)
 
@@ -197,7 +198,7 @@ def choose_generation(tx: Tx, request: UndoRequest) -> UndoStep:
     if live is None:
         return UndoStep(ref, live, deleted, history[0])
     if live.deletion_timestamp is not None:
-        if ref.kind != "bundle":
+        if not hooks_of(ref.kind).revivable:
             raise being_deleted(ref, live.deletion_timestamp)
         return UndoStep(ref, live, None, _current_generation(tx, live, history))
     return UndoStep(ref, live, None, _newest_ready(live, history))

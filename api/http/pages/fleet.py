@@ -10,9 +10,9 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.parts.devices import DeviceModelCount, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import format_vcpu, page_url
+from rmctl.api.http.presentation import read_tiers
 from rmctl.api.http.presenters.base import Tiers
 from rmctl.api.http.problems import bad_request
-from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.store.capacity import fleet_capacity, ledger

@@ -83,6 +83,8 @@ class Presenter(Generic[R]):
     """Whether `why` lists the conditions. Set to False if the kind's own sections already cover them."""
     runs_instances: ClassVar[bool] = False
     """Whether the kind runs processes on a node, and therefore has logs and restarts."""
+    needs_tiers: ClassVar[bool] = False
+    """Whether `where` uses the pools' tiers."""
     charts: ClassVar[tuple[Literal["devices", "trends"], ...]] = ()
     """The charts to show on the resource's web page."""
     children_title: ClassVar[str] = "Owned resources"

@@ -31,6 +31,7 @@ TRANSIENT_CODES = ("UNKNOWN", "LATER", "THROTTLED")
 
 class NodePresenter(Presenter[Node]):
     kind = "node"
+    needs_tiers = True
     charts = ("devices",)
 
     def where(self, tiers: Tiers) -> str:

@@ -20,7 +20,7 @@ MAX_NAMED_VOLUMES = 20
 def warn_of_abandoned_data(tx: Tx, before: AnyResource, after: AnyResource) -> list[str]:
     """Return a warning if the write declares a node lost while it holds data."""
     declared = after.annotations.get(LOST_ANNOTATION)
-    if after.ref.kind != "node" or declared in (None, before.annotations.get(LOST_ANNOTATION)):
+    if declared in (None, before.annotations.get(LOST_ANNOTATION)):
         return []
     data = _describe_data(tx, after.name)
     return [f"abandoning the volumes on {after.ref}: {data}; their jobs will start without that data"] if data else []

@@ -19,13 +19,13 @@ from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_reques
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import attached_secrets, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
+from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined, Unresolved
-from rmctl.resources.kinds.schedule import Schedule
 from rmctl.resources.model import describe_type
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
@@ -36,7 +36,6 @@ from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
 from rmctl.store.rehearsal import Rehearsal
-from rmctl.store.resource_rows import RESOURCES
 from rmctl.store.specs.generations import OPERATIONS
 
 T = TypeVar("T")
@@ -249,10 +248,7 @@ def apply(
         return written if secret is None else changed(written, secret=secret).with_warnings(warnings)
 
     if rehearsal is not None:
-        refs = [submission.ref for submission in submissions]
-        if RESOURCES.may_have_kind(tx, "node-service"):  # admission looks for one with each bundle's name
-            refs += [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]
-        rehearsal.begin(tx, refs)
+        rehearsal.begin(tx, lookups.expected_reads())
     return write_all((submission.ref, partial(write_with_secret, submission)) for submission in submissions)
 
 
@@ -305,21 +301,15 @@ def result_document(written: writes.WriteResult) -> Document:
     if written.secret is not None:
         result["secret"] = written.secret.to_document()
     if written.changes:
-        result["changes"] = [change.model_dump(mode="json", by_alias=True) for change in written.changes]
+        result["changes"] = list(written.changes)
     if written.outcome == "configured" and written.spec_changed:
         result["replaced"] = written.resource.generation - 1
-    hint = written.hint or _schedule_hint(written.resource)
+    hint = written.hint or hooks_of(ref.kind).hint(written.resource)
     if hint:
         result["hint"] = hint
     if written.retained:
         result["kept"] = [field._asdict() for field in written.retained]
     return {**result, "object": to_wire(written.resource)}
-
-
-def _schedule_hint(resource: object) -> str:
-    """Return a hint for a schedule that targets a job. Such a schedule triggers a reconcile, not a run."""
-    jobs = [wakes.key for wakes in resource.spec.wakes if wakes.kind == "job"] if isinstance(resource, Schedule) else []
-    return f"this does not start the job: set `schedule` on {jobs[0]} in its bundle instead" if jobs else ""
 
 
 def _with_default_project(document: object, project: str | None) -> object:

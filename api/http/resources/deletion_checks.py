@@ -1,18 +1,51 @@
-"""Errors and warnings about pending deletions, and about deleted templates that are still in use."""
+"""Errors and warnings about deleting a resource that is in use, and about writing to one that is being deleted."""
 
 from __future__ import annotations
 
 from rmctl.api.http.presenters.node_data import mark_lost_command
-from rmctl.api.http.problems import Problem, being_deleted
+from rmctl.api.http.problems import Problem, being_deleted, conflict
 from rmctl.api.http.services import Caller
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator, scoped
+from rmctl.resources.registry import KINDS
 from rmctl.store import referrers, resources, tasks
+from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
-MAX_NAMED_USERS = 5
+MAX_USERS_IN_ERROR = 3
+MAX_USERS_IN_WARNING = 5
+
+
+def check_node_unused(tx: Tx, node: AnyResource, now: bool) -> None:
+    """A cloud node's jobs are moved before it is terminated, so they block its deletion only if `now` is true."""
+    allocations = ledger.list_allocations(tx, node=node.name)
+    users = sorted({str(allocation.owner) for allocation in allocations if not allocation.service})
+    is_cloud_node, hint = node.spec.provider != "agent", ""
+    if is_cloud_node and not now:
+        users = [user for user in users if not user.startswith("job/")]
+    if any(user.startswith("job/") for user in users):
+        hint = f"rmctl delete {node.ref}" if is_cloud_node else f"rmctl drain {node.name}"
+    _check_unused(node, users, hint)
+
+
+def check_pool_unused(tx: Tx, pool: AnyResource, _now: bool) -> None:
+    users = []
+    for kind in KINDS:
+        if "pool" not in kind.spec.model_fields or kind.name == "job":
+            continue
+        for resource in resources.list_all(tx, kind.name):
+            policy = resource.document.get("resiliencePolicy") or {}
+            if pool.name in (pool_of(kind.name, resource.document), policy.get("pool")):
+                users.append(str(resource.ref))
+    _check_unused(pool, users)
+
+
+def _check_unused(resource: AnyResource, users: list[str], hint: str = "") -> None:
+    if users:
+        raise conflict(resource.ref, f"is in use by {abridged(users, MAX_USERS_IN_ERROR)}", hint=hint)
 
 
 def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Problem:
@@ -41,13 +74,11 @@ def _find_unresponsive_node(tx: Tx, job: Job) -> AnyResource | None:
 
 
 def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tuple[str, ...]:
-    """Return a warning if the deleted resource is a template that is still used by bundles or node services."""
-    if deleted.ref.kind != "template":
-        return ()
+    """Return a warning if the deleted template is still used by bundles or node services."""
     refs = (ref for ref in referrers.find(tx, deleted.ref) if ref.kind != "node" and caller.can_access(ref.project))
     users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
     if not users:
         return ()
     consequence = "jobs that require it cannot be updated, and other jobs will restart without its fields"
     restore = scoped(f"run `rmctl undo {deleted.ref}` to restore it", deleted.project)
-    return (f"{deleted.ref} is used by {abridged(users, MAX_NAMED_USERS)}: {consequence}; {restore}",)
+    return (f"{deleted.ref} is used by {abridged(users, MAX_USERS_IN_WARNING)}: {consequence}; {restore}",)

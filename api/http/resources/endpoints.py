@@ -11,17 +11,19 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, json_yaml, messages, presentation, projects, queries
 from rmctl.api.http.notices import bulk_apply_warnings, list_warnings, pause_warnings
-from rmctl.api.http.presentation import show
+from rmctl.api.http.presentation import read_tiers, show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
+from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import lists, patches, request_size, tables, watches, writes
+from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
-from rmctl.resources.names import Ref, job_key, label_problem
+from rmctl.resources.names import Ref, from_display_name, label_problem
 from rmctl.resources.registry import kind_of_plural
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
@@ -71,7 +73,7 @@ class ResourceRoutes(RouteGroup):
         exact = request.query_params.get("resourceVersionMatch") == "Exact"
         as_table = tables.accepts_table(request.headers.get("accept", ""))
 
-        needs_tiers = as_table and kind.name == "node"
+        needs_tiers = as_table and presenter_class(kind.name).needs_tiers
 
         def read(tx: Tx) -> tuple[lists.Page, Tiers, Warnings]:
             tx.corrupt_rows = corrupt
@@ -170,7 +172,7 @@ class ResourceRoutes(RouteGroup):
             return written, show(tx, written.resource), pause_warnings(tx)
 
         rehearse = (
-            kind_of(request).name in request_size.ALWAYS_REHEARSED
+            hooks_of(kind_of(request).name).always_rehearsed
             or len(await messages.body(request)) > request_size.SMALL_BODY_BYTES
         )
         written, document, pause_notices = await self._threads.write(
@@ -237,7 +239,7 @@ class ResourceRoutes(RouteGroup):
 
     async def _tiers(self, kind: Kind) -> Tiers:
         """Return the tier names needed to render a table of this kind."""
-        return await self._threads.read(read_tiers) if kind.name == "node" else NO_TIERS
+        return await self._threads.read(read_tiers) if presenter_class(kind.name).needs_tiers else NO_TIERS
 
     async def _respond(
         self, request: Request, document: Document, code: int = 200, warnings: Warnings = ()
@@ -248,10 +250,6 @@ class ResourceRoutes(RouteGroup):
             facts = messages.caller(request).is_limited
             document = tables.single_row_table(document, now=now, include=include, tiers=tiers, facts=facts)
         return messages.json_response(document, code, warnings=warnings)
-
-
-def read_tiers(tx: Tx) -> Tiers:
-    return {pool.name: tier.name for pool in resources.list_all(tx, "pool") if (tier := pool.spec.fixed_tier)}
 
 
 def read_watch(
@@ -313,8 +311,7 @@ def ref_of(request: Request) -> Ref:
 def requested_ref(request: Request) -> Ref:
     """Like `ref_of`, but accept either a job's display name or its wire name."""
     ref = ref_of(request)
-    key = job_key(ref.name) if ref.kind == "job" else None
-    return ref._replace(name=key.wire) if key else ref
+    return ref._replace(name=from_display_name(ref.kind, ref.name))
 
 
 def write_options(request: Request) -> WriteOptions:

@@ -99,14 +99,14 @@ def candidates(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tuple
 
 
 def _to_json(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[str, ...]:
-    if kind.name == "node":
+    if kind.has_agent:
         return tuple(map(messages.dumps, documents(tx, kind, rows)))
     return tuple(map(listing.text_of, rows))
 
 
 def documents(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[Document, ...]:
     """Convert rows to wire format, adding the last heartbeat and agent version to nodes."""
-    facts = {reported.node: reported for reported in nodes.all_facts(tx)} if kind.name == "node" else {}
+    facts = {reported.node: reported for reported in nodes.all_facts(tx)} if kind.has_agent else {}
     return tuple(add_agent_facts(json.loads(listing.text_of(row)), facts.get(row.name)) for row in rows)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.problems import conflict, invalid
-from rmctl.api.http.resources.validation import running_job_problem
+from rmctl.api.http.resources.job_writes import running_job_problem
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, MigrationSpec

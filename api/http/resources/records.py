@@ -19,7 +19,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref, from_display_name
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.resources.registry import kind_named
@@ -262,8 +262,8 @@ def _read_ref(text: str, project: str) -> Ref | None:
     kind = kind_named(kind_name)
     if kind is None or not slash or not name:
         raise bad_request(f'for: expected KIND/NAME, got "{printable(text)}"')
-    key = job_key(name) if kind.name == "job" else None
-    return Ref(kind.name, key.wire if key else name, (project or DEFAULT_PROJECT) if kind.namespaced else "")
+    name = from_display_name(kind.name, name)
+    return Ref(kind.name, name, (project or DEFAULT_PROJECT) if kind.namespaced else "")
 
 
 def _list(kind: str, items: list[Document], revision: int) -> Document:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem
+from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.resources import canonical_json
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
@@ -20,11 +21,6 @@ SMALL_JOBS = 64
 SMALL_JOB_BYTES = 256 * 1024
 SMALL_BODY_BYTES = 16 * 1024
 """A single-resource write with a larger body is rehearsed."""
-ALWAYS_REHEARSED = ("reservation", "template")
-"""Kinds that are rehearsed regardless of size.
-
-A reservation that will be rejected must not wait for the writer, and a template can affect any number of bundles.
-"""
 SPLIT_HINT = "split the documents across several requests"
 
 
@@ -56,7 +52,7 @@ def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
 def needs_rehearsal(specs: Mapping[Ref, Document], size: Size) -> bool:
     """Return True if a write should first be rehearsed on a draft. Small writes are faster without this."""
     is_large = len(specs) > SMALL_DOCUMENTS or size.jobs > SMALL_JOBS or size.job_bytes > SMALL_JOB_BYTES
-    return is_large or any(ref.kind in ALWAYS_REHEARSED for ref in specs)
+    return is_large or any(hooks_of(ref.kind).always_rehearsed for ref in specs)
 
 
 def measure(specs: Mapping[Ref, Document]) -> Size:

@@ -11,7 +11,7 @@ from rmctl.api.http.summary import presenter_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import to_display_name
 
 Include = Literal["Metadata", "Object", "None"]
 MAX_CELL_LENGTH = 2000
@@ -78,7 +78,7 @@ def _row(document: Document, presenter: Presenter[Any], include: Include, tiers:
     summary = presenter.summary(tiers)
     created = metadata.get("creationTimestamp")
     age = format_age(presenter.now - instant(created)) if created else "<unknown>"
-    name = job_display_name(metadata["name"]) if document["kind"] == "job" else metadata["name"]
+    name = to_display_name(document["kind"], metadata["name"])
     cells: list[Any] = [name, summary.ready, summary.reason, age, summary.where, cell(summary.detail)]
     row = {"cells": cells, "object": object_of(document, include)}
     return {**row, "stalled": True} if presenter.is_stalled else row

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rmctl.controllers.admission.checks import Lookups, expected_jobs
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
+from rmctl.controllers.admission.lookups import Lookups
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import ROLES, display_ref, job_display_name
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.resource import Spec
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -89,29 +89,3 @@ def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tu
         empty += (LostVolume(name, replica=f"{restored.name}/{role}") for name in shared)
         empty += (LostVolume(name, job=job.key.display_name) for name in own)
     return (f"will start with empty volumes: {describe_volumes(dict.fromkeys(empty))}",) if empty else ()
-
-
-def warn_of_volume_owners(spec: Spec, before: Spec | None) -> list[str]:
-    """Warn when several jobs start using one volume name without sharing it, or when a job's volume becomes shared."""
-    known, shared = _volume_users(before), spec.volumes if isinstance(spec, BundleSpec) else ()
-    unshared = [
-        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share it, list it in spec.volumes"
-        for name, jobs in _volume_users(spec).items()
-        if len(jobs) > 1 and not set(jobs) <= set(known.get(name, ()))
-    ]
-    return unshared + [
-        f"volume {name} now belongs to the bundle, and starts empty: the data of {', '.join(jobs)} is not copied to it"
-        for name, jobs in known.items()
-        if name in shared
-    ]
-
-
-def _volume_users(spec: Spec | None) -> dict[str, list[str]]:
-    """Map each volume name that the bundle does not share to the entries that mount it."""
-    users: dict[str, list[str]] = {}
-    if isinstance(spec, BundleSpec):
-        for entry in spec.jobs:
-            for name in () if entry.container is None else entry.container.named_volumes:
-                if name not in spec.volumes:
-                    users.setdefault(name, []).append(entry.job_name)
-    return users

@@ -10,7 +10,6 @@ from typing import Any, Literal, NamedTuple
 
 from rmctl.api.http import audit, projects
 from rmctl.api.http.envelope import Submission
-from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.problems import (
     Cause,
     Problem,
@@ -22,32 +21,23 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import deletion_checks, field_ownership, migrations, validation
+from rmctl.api.http.resources import deletion_checks, field_ownership, validation
+from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
-from rmctl.api.http.resources.blob_references import missing_blobs
-from rmctl.api.http.resources.references import (
-    UNINTERRUPTED,
-    Interrupted,
-    References,
-    interrupted_jobs,
-    stopped_jobs,
-)
-from rmctl.api.http.resources.volumes import warn_of_lost_volumes, warn_of_volume_owners
+from rmctl.api.http.resources.hooks import admit, hooks_of
+from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources.volumes import warn_of_lost_volumes
 from rmctl.api.http.services import Caller
-from rmctl.controllers.admission import checks as admission
-from rmctl.controllers.admission.checks import Lookups
-from rmctl.controllers.messages import retry_command
+from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.admission.missing_references import check_blobs
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
-from rmctl.resources.kinds import spare_pool
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.kinds.spare_pool import SpareChange
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
@@ -76,8 +66,7 @@ class WriteResult:
     hint: str = ""
     retained: tuple[field_ownership.RetainedField, ...] = ()
     """Fields that retained another manager's value."""
-    changes: tuple[SpareChange, ...] = ()
-    """For a spare pool, the fields that changed."""
+    changes: tuple[Document, ...] = ()
     spec_changed: bool = True
     """Whether the write created a new generation."""
     secret: SecretChange | None = None
@@ -157,7 +146,8 @@ def apply(
     ref = submission.ref
     live = resources.find(tx, ref)
     if not submission.kind.applied:
-        raise validation.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be applied")
+        hooks_of(ref.kind).on_create(tx, ref, submission.spec)  # may raise a more specific problem
+        raise forbidden(ref, "cannot be applied")
     validation.check_preconditions(live, submission)
     warnings = validation.ignored_fields(live, submission)
     rows = {} if live is None else managed_fields.texts(tx, live.uid)
@@ -252,12 +242,13 @@ def delete(
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
         raise stale(ref, resource_version, live.resource_version)
-    validation.check_deletion(tx, live)
+    hooks = hooks_of(ref.kind)
+    hooks.validate_deletion(tx, live, False)
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
     lost_volumes = () if after is None else warn_of_lost_volumes(tx, after)
-    return Deletion(live, after, (*lost_volumes, *deletion_checks.warn_of_template_users(tx, live, caller)))
+    return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller)))
 
 
 def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
@@ -282,13 +273,9 @@ def reject_orphaning(tx: Tx, ref: Ref) -> None:
 def _update(
     tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References, warnings: list[str]
 ) -> WriteResult:
-    before = field_ownership.owned_fields(live)
-    manager = options.manager
-    if live.ref.kind == "job":
-        problem = validation.job_write_problem(live, live.ref, before, desired)
-        if problem:
-            raise problem
-        manager = validation.VERBS_MANAGER
+    hooks, before = hooks_of(live.ref.kind), field_ownership.owned_fields(live)
+    hooks.validate_update(live, before, desired)
+    manager = hooks.update_manager or options.manager
     written, store_warnings = _store(tx, live.ref, live, desired, options, lookups)
     if written is not live:
         field_ownership.store_update(
@@ -297,7 +284,7 @@ def _update(
     if written.generation != live.generation:  # otherwise, this write may be the pause itself
         store_warnings += _warn_of_pause(tx, written)
     result = _result(tx, live, written, [*warnings, *store_warnings], options, lookups)
-    if live.ref.kind == "bundle" and written.spec.restarted_at != live.spec.restarted_at:  # an explicit restart
+    if hooks.is_restart(live, written):
         return replace_with(result, interrupted=result.interrupted._replace(restarts=()))
     return result
 
@@ -320,7 +307,7 @@ def _store(
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
-    if live is not None and live.deletion_timestamp is not None and not (moved and ref.kind == "bundle"):
+    if live is not None and live.deletion_timestamp is not None and not (moved and hooks_of(ref.kind).revivable):
         raise deletion_checks.still_deleting(tx, live, options.caller)
     checked = _ValidatedSpec(spec)
     errors = validation.system_label_errors(live, labels)
@@ -335,10 +322,8 @@ def _store(
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
     spec, warnings = checked.document, list(checked.warnings)
-    if live is None and ref.kind == "job":
-        raise validation.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be created")
     if live is None:
-        system = migrations.system_fields(tx, ref, spec) if ref.kind == "migration" else migrations.NO_FIELDS
+        system = hooks_of(ref.kind).on_create(tx, ref, spec)
         labels = {**labels, **system.labels}
         created = resources.create(
             tx,
@@ -368,18 +353,17 @@ def _check_spec(
     errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)
-    before = None if live is None else live.spec
     if options.caller is not None:
         projects.check_spec(options.caller, parsed)
-    errors += new_value_errors(parsed, before)
+    errors += new_value_errors(parsed, None if live is None else live.spec)
     if not options.dry_run:  # clients upload nothing for a dry run
-        errors += missing_blobs(ref, parsed, lookups)
+        errors += check_blobs(ref, parsed, lookups)
     try:
         status = _propose_status(ref, spec)
-        warnings += admission.check(ref, parsed, lookups)
+        warnings += admit(ref, parsed, lookups)
     except Invalid as error:
         return _ValidatedSpec(spec, errors=[*errors, *error.errors])
-    return _ValidatedSpec(spec, parsed, status, errors, [*warnings, *warn_of_volume_owners(parsed, before)])
+    return _ValidatedSpec(spec, parsed, status, errors, warnings)
 
 
 def _propose_status(ref: Ref, spec: Document) -> Status | None:
@@ -405,31 +389,20 @@ def _check_size(ref: Ref, spec: Document) -> None:
 def _result(
     tx: Tx, live: AnyResource, written: AnyResource, warnings: list[str], options: WriteOptions, lookups: References
 ) -> WriteResult:
-    # The report reads every affected job. It is only informational, so the dry run's result is recent enough.
-    inputs = (live.uid, live.generation, written.document, written is live)
-    report = partial(_affected_jobs, tx, live, written)
-    stopped, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
+    hooks, spec_changed = hooks_of(live.ref.kind), written.generation != live.generation
+
+    def report(lookups: Lookups) -> tuple[list[str], Interrupted]:
+        consequences = list(hooks.warnings(tx, live, written))
+        return consequences, hooks.interrupted(tx, written, lookups) if spec_changed else UNINTERRUPTED
+
+    # The report reads every affected job. It is only informational, so the rehearsal's result is recent enough.
+    inputs = (live.uid, live.generation, live.annotations, written.document, written is live)
+    consequences, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
+    all_warnings = (*warnings, *consequences)
     if written is live:
-        return WriteResult(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
-    warnings = [*warnings, *warn_of_abandoned_data(tx, live, written)]
-    spec_changed = written.generation != live.generation
-    changes = _spare_changes(live, written) if live.ref.kind == "spare-pool" else ()
-    return WriteResult(
-        written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_changed=spec_changed
-    )
-
-
-def _affected_jobs(tx: Tx, live: AnyResource, written: AnyResource, lookups: Lookups) -> tuple[list[str], Interrupted]:
-    """Return warnings about jobs that remain stopped, and the jobs that the write interrupts."""
-    is_bundle = live.ref.kind == "bundle"
-    if written.generation == live.generation:
-        return _warn_of_stopped_jobs(tx, live) if is_bundle and written is live else [], UNINTERRUPTED
-    was_stopped = is_bundle or stopped_jobs(tx, live)  # for a job, warn only if it was already stopped
-    return _warn_of_stopped_jobs(tx, written) if was_stopped else [], interrupted_jobs(tx, written, lookups)
-
-
-def _spare_changes(live: AnyResource, written: AnyResource) -> tuple[SpareChange, ...]:
-    return spare_pool.changes(spare_pool.fields_of(live.spec), spare_pool.fields_of(written.spec))
+        return WriteResult(live, "unchanged", all_warnings, hint=hooks.retry_hint(live) or _hint_for_unchanged(live))
+    changes = tuple(hooks.changes(live, written))
+    return WriteResult(written, "configured", all_warnings, interrupted, changes=changes, spec_changed=spec_changed)
 
 
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:
@@ -448,20 +421,11 @@ def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: A
     ]
 
 
-def _warn_of_stopped_jobs(tx: Tx, written: AnyResource) -> list[str]:
-    """Warn about stopped jobs, since applying or restarting does not start them."""
-    names = stopped_jobs(tx, written)
-    are = "are" if len(names) > 1 else "is"
-    return [f"{', '.join(names)} {are} stopped until you run `rmctl start {' '.join(names)}`"] if names else []
-
-
 def _hint_for_unchanged(live: AnyResource) -> str:
     """Return a recovery hint for a failing resource, since reapplying the same spec has no effect.
 
     A custom resource's spec may have become invalid, because unchanged specs are not revalidated.
     """
-    if isinstance(live, Bundle) and live.status.broken is not None:
-        return retry_command(live)
     current = [condition for condition in live.status.conditions if condition.observed_generation >= live.generation]
     ready, stalled = (conditions.find(current, name) for name in ("Ready", "Stalled"))
     if stalled is not None and stalled.status == "True":

@@ -4,7 +4,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from rmctl.controllers.admission.checks import check, expected_jobs
+from rmctl.api.http.resources.hooks import admit
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import Invalid
@@ -64,7 +65,7 @@ def spec_of(kind, document):
 def problems(kind, document, known=NOTHING_ELSE):
     """Return the admission errors as (path, message) pairs."""
     with pytest.raises(Invalid) as raised:
-        check(Ref(kind, "x", "default"), spec_of(kind, document), known)
+        admit(Ref(kind, "x", "default"), spec_of(kind, document), known)
     return [(error.path, error.message) for error in raised.value.errors]
 
 
@@ -79,7 +80,7 @@ def an_entry(**fields):
 
 
 def test_a_complete_bundle_is_admitted():
-    check(Ref("bundle", "x", "default"), spec_of("bundle", {"pool": "local", "jobs": [an_entry()]}), NOTHING_ELSE)
+    admit(Ref("bundle", "x", "default"), spec_of("bundle", {"pool": "local", "jobs": [an_entry()]}), NOTHING_ELSE)
 
 
 def a_spare_pool(**fields):
@@ -98,7 +99,7 @@ def an_elastic_pool(*types, region="eu-central-1"):
 
 def test_a_spare_pool_may_reference_templates_in_any_project():
     document = a_spare_pool(warmFor=["encode"], reservedFor=["encode"], exclusive=True)
-    check(Ref("spare-pool", "x"), spec_of("spare-pool", document), an_elastic_pool("m5.xlarge", "m5.large"))
+    admit(Ref("spare-pool", "x"), spec_of("spare-pool", document), an_elastic_pool("m5.xlarge", "m5.large"))
 
 
 @pytest.mark.req("F36")
@@ -130,7 +131,7 @@ def test_templates_of_a_spare_pool_must_exist():
 
 
 def test_a_spare_pool_adds_no_errors_if_its_pool_is_invalid():
-    check(Ref("spare-pool", "x"), spec_of("spare-pool", a_spare_pool()), FakeCluster({"x": {"tiers": 7}}))
+    admit(Ref("spare-pool", "x"), spec_of("spare-pool", a_spare_pool()), FakeCluster({"x": {"tiers": 7}}))
 
 
 @pytest.mark.req("F350", "F348")
@@ -167,7 +168,7 @@ def test_referenced_parameters_must_exist():
 def test_a_stored_bundle_may_keep_its_dangling_parameter_references():
     stored = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["serve", "${param.rate}"])]})
     changed = stored.model_copy(update={"priority": 5})
-    check(Ref("bundle", "x", "default"), changed, FakeCluster(before=stored))
+    admit(Ref("bundle", "x", "default"), changed, FakeCluster(before=stored))
 
 
 def test_a_required_field_must_come_from_the_entry_or_its_template():
@@ -181,7 +182,7 @@ def test_a_template_with_the_jobs_name_supplies_missing_fields():
     template = {key: value for key, value in an_entry().items() if key != "jobName"}
     known = FakeCluster(templates={("default", "encode"): {**template, "images": ["x"]}})
     bundle = spec_of("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]})
-    check(Ref("bundle", "x", "default"), bundle, known)
+    admit(Ref("bundle", "x", "default"), bundle, known)
     assert [job.key.display_name for job in expected_jobs(Ref("bundle", "x", "default"), bundle, known)] == [
         "x/primary/encode"
     ]
@@ -205,7 +206,7 @@ def test_a_template_named_explicitly_must_exist():
 def test_a_nodes_pool_and_tier_must_exist():
     assert problems("node", {"pool": "nowhere"}) == [("spec.pool", 'pool "nowhere" not found')]
     assert problems("node", {"pool": "local", "tier": "cloud"}) == [("spec.tier", 'pool "local" has no tier "cloud"')]
-    check(Ref("node", "x"), spec_of("node", {"pool": "local", "tier": "own"}), NOTHING_ELSE)
+    admit(Ref("node", "x"), spec_of("node", {"pool": "local", "tier": "own"}), NOTHING_ELSE)
 
 
 def test_a_spare_nodes_templates_must_exist_unless_already_referenced():
@@ -213,7 +214,7 @@ def test_a_spare_nodes_templates_must_exist_unless_already_referenced():
     document = {"pool": "local", "spare": {"warmFor": ["encode"], "reservedFor": ["nope"]}}
     errors = [("spec.spare.reservedFor[0]", 'template "nope" not found')]
     assert problems("node", document, known) == errors
-    check(Ref("node", "x"), spec_of("node", document), replace(known, before=spec_of("node", document)))
+    admit(Ref("node", "x"), spec_of("node", document), replace(known, before=spec_of("node", document)))
     plain = spec_of("node", {"pool": "local"})
     assert problems("node", document, replace(known, before=plain)) == errors
 
@@ -228,7 +229,7 @@ def test_on_disconnect_stop_requires_a_long_enough_lost_timeout():
     ]
     for rule, known in (("hold", short_timeout), ("replace", short_timeout), ("stop", NOTHING_ELSE)):
         bundle = spec_of("bundle", {"pool": "local", "jobs": [an_entry(onDisconnect=rule)]})
-        check(Ref("bundle", "x", "default"), bundle, known)
+        admit(Ref("bundle", "x", "default"), bundle, known)
 
 
 def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
@@ -237,7 +238,7 @@ def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
         "disconnect": {"silentSeconds": 4, "lostSeconds": 8},
     }
     with pytest.raises(Invalid) as raised:
-        check(Ref("pool", "local"), spec_of("pool", short_timeout), FakeCluster(stopped=("x/primary/encode",)))
+        admit(Ref("pool", "local"), spec_of("pool", short_timeout), FakeCluster(stopped=("x/primary/encode",)))
     assert [(error.path, error.message) for error in raised.value.errors] == [
         (
             "spec.disconnect.lostSeconds",
@@ -247,9 +248,9 @@ def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
             ),
         )
     ]
-    check(Ref("pool", "local"), spec_of("pool", short_timeout), NOTHING_ELSE)
+    admit(Ref("pool", "local"), spec_of("pool", short_timeout), NOTHING_ELSE)
     long_timeout = {**short_timeout, "disconnect": {"silentSeconds": 4, "lostSeconds": 21}}
-    check(Ref("pool", "local"), spec_of("pool", long_timeout), FakeCluster(stopped=("x/primary/encode",)))
+    admit(Ref("pool", "local"), spec_of("pool", long_timeout), FakeCluster(stopped=("x/primary/encode",)))
 
 
 def test_a_ranking_may_use_only_criteria_that_the_server_provides():
@@ -257,8 +258,8 @@ def test_a_ranking_may_use_only_criteria_that_the_server_provides():
     ranked["ranking"] = {"levels": [["booted"], {"heat": 2}]}
     errors = problems("pool", ranked, FakeCluster(named=("booted", "packing")))
     assert errors == [("spec.ranking.levels[1]", '"heat" is not one of booted, packing')]
-    check(Ref("pool", "x"), spec_of("pool", ranked), FakeCluster(named=("booted", "heat")))
-    check(Ref("pool", "x"), spec_of("pool", ranked), NOTHING_ELSE)
+    admit(Ref("pool", "x"), spec_of("pool", ranked), FakeCluster(named=("booted", "heat")))
+    admit(Ref("pool", "x"), spec_of("pool", ranked), NOTHING_ELSE)
 
 
 def test_a_co_located_group_shares_the_per_node_limit_on_device_requests():
@@ -271,14 +272,14 @@ def test_a_co_located_group_shares_the_per_node_limit_on_device_requests():
     message = "the group requests 9 kinds of devices on one node; at most 8 are allowed"
     assert problems("bundle", group) == [("spec.jobs[0].coLocateWith", message)]
     group["jobs"][0] = entry("a", 4, "b")
-    check(Ref("bundle", "x", "default"), spec_of("bundle", group), NOTHING_ELSE)
+    admit(Ref("bundle", "x", "default"), spec_of("bundle", group), NOTHING_ELSE)
 
 
 @pytest.mark.parametrize("kind", ["drain", "interruption"])
 def test_a_drain_or_interruption_must_be_named_after_an_existing_node(kind):
     assert problems(kind, {"node": "y"}) == [("spec.node", f'must be "x", the name of the {kind}')]
     assert problems(kind, {"node": "x"}) == [("spec.node", 'node "x" not found')]
-    check(Ref(kind, "x"), spec_of(kind, {"node": "x"}), FakeCluster(before=spec_of("node", {"pool": "local"})))
+    admit(Ref(kind, "x"), spec_of(kind, {"node": "x"}), FakeCluster(before=spec_of("node", {"pool": "local"})))
 
 
 def test_run_time_requires_a_schedule_and_restart_always_conflicts_with_one():
@@ -291,9 +292,9 @@ def test_run_time_requires_a_schedule_and_restart_always_conflicts_with_one():
         ("spec.jobs[1].restartOn", "`always` cannot be combined with a schedule, which restarts the job"),
     ]
     stored = spec_of("bundle", document)
-    check(Ref("bundle", "x", "default"), stored.model_copy(update={"priority": 5}), FakeCluster(before=stored))
+    admit(Ref("bundle", "x", "default"), stored.model_copy(update={"priority": 5}), FakeCluster(before=stored))
     valid = {"pool": "local", "jobs": [{**timed, "schedule": nightly}]}
-    check(Ref("bundle", "x", "default"), spec_of("bundle", valid), NOTHING_ELSE)
+    admit(Ref("bundle", "x", "default"), spec_of("bundle", valid), NOTHING_ELSE)
 
 
 def bundle_with_references(*texts, **fields):
@@ -321,7 +322,7 @@ def test_a_reference_to_a_job_needs_that_job_and_its_port(text, problem):
     assert errors == ([("spec.jobs[0].command[1]", problem)] if problem else [])
     if not problem:
         assert (
-            check(Ref("bundle", "x", "default"), spec_of("bundle", bundle_with_references(text, count=2)), NOTHING_ELSE)
+            admit(Ref("bundle", "x", "default"), spec_of("bundle", bundle_with_references(text, count=2)), NOTHING_ELSE)
             == []
         )
 
@@ -331,12 +332,12 @@ def test_a_reference_to_a_missing_job_in_another_bundle_is_only_a_warning():
         "bundle", bundle_with_references("${job.shop/db.address}", "${job.shop/db.port}", "${job.shop/api-2.address}")
     )
     where, consequence = "spec.jobs[0].command", "the job will wait for the address of"
-    assert check(Ref("bundle", "x", "default"), spec, NOTHING_ELSE) == [
+    assert admit(Ref("bundle", "x", "default"), spec, NOTHING_ELSE) == [
         f'{where}[1]: bundle "shop" does not exist yet; {consequence} shop/db',
         f'{where}[3]: bundle "shop" does not exist yet; {consequence} shop/api-2',
     ]
     shop = FakeCluster(bundles={("default", "shop"): {"jobs": [{"jobName": "api", "count": 2}]}})
-    assert check(Ref("bundle", "x", "default"), spec, shop) == [
+    assert admit(Ref("bundle", "x", "default"), spec, shop) == [
         f"{where}[1]: job shop/db does not exist yet; {consequence} shop/db"
     ]
 
@@ -347,7 +348,7 @@ def a_service(**fields):
 
 
 def test_a_node_service_job_is_checked_like_a_bundle_job():
-    check(Ref("node-service", "x"), spec_of("node-service", a_service()), NOTHING_ELSE)
+    admit(Ref("node-service", "x"), spec_of("node-service", a_service()), NOTHING_ELSE)
     assert problems("node-service", a_service(pool="nope", tiers=["own"])) == [("spec.pool", 'pool "nope" not found')]
     assert problems("node-service", a_service(tiers=["own", "spot"])) == [("spec.tiers[1]", 'tier "spot" not found')]
     secret = {"secretEnv": {"KEY": {"secret": "s", "key": "k"}}}
@@ -369,7 +370,7 @@ def test_a_node_service_cannot_reference_job_addresses(text):
 @pytest.mark.req("F38")
 def test_a_node_service_requires_the_experimental_flag():
     with pytest.raises(Invalid) as raised:
-        check(Ref("node-service", "x"), spec_of("node-service", a_service()), FakeCluster(experiments=()))
+        admit(Ref("node-service", "x"), spec_of("node-service", a_service()), FakeCluster(experiments=()))
     assert [error.code for error in raised.value.errors] == ["experimentalNotEnabled"]
 
 
@@ -396,7 +397,7 @@ def test_the_secret_of_an_alert_must_exist():
     to = [{"mail": "ops@example.org"}, {"url": {"secret": "chta", "key": "hook"}}]
     assert problems("alert", {"to": to}) == [("spec.to[1].url", "secret not found: chta has no key hook")]
     known = FakeCluster(secrets=frozenset({("default", "chta", "hook")}))
-    assert check(Ref("alert", "x", "default"), spec_of("alert", {"to": to}), known) == []
+    assert admit(Ref("alert", "x", "default"), spec_of("alert", {"to": to}), known) == []
 
 
 def test_an_alert_on_an_unknown_condition_gets_a_warning():
@@ -404,7 +405,7 @@ def test_an_alert_on_an_unknown_condition_gets_a_warning():
     after = {"Unschedulabel": 10, "Stalled": 5, "RestartCeiling": 0, "Ωμέγα": 1}
     spec = spec_of("alert", {"to": [{"mail": "ops@example.org"}], "after": after})
     unknown = "no built-in kind has this condition or reason"
-    assert check(Ref("alert", "x", "default"), spec, NOTHING_ELSE) == [
+    assert admit(Ref("alert", "x", "default"), spec, NOTHING_ELSE) == [
         f"spec.after.Unschedulabel: {unknown} (did you mean Unschedulable?)",
         f"spec.after.Ωμέγα: {unknown}",
     ]
@@ -415,7 +416,7 @@ def test_an_alert_on_an_unknown_condition_gets_a_warning():
 )
 def test_a_missing_default_pool_is_explained(kind, spec):
     with pytest.raises(Invalid) as raised:
-        check(Ref(kind, "x", "default"), spec_of(kind, spec), NOTHING_ELSE)
+        admit(Ref(kind, "x", "default"), spec_of(kind, spec), NOTHING_ELSE)
     assert [(str(error), error.hint) for error in raised.value.errors] == [
         (
             'spec.pool: not set, and the default pool "default" does not exist',
@@ -427,12 +428,12 @@ def test_a_missing_default_pool_is_explained(kind, spec):
 def test_members_can_be_referenced_if_the_stored_count_is_a_float():
     known = FakeCluster(bundles={("default", "shop"): {"jobs": [{"jobName": "db", "count": 2.0}]}})
     spec = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["x", "${job.shop/db-2.address}"])]})
-    assert check(Ref("bundle", "x", "default"), spec, known) == []
+    assert admit(Ref("bundle", "x", "default"), spec, known) == []
 
 
 def test_an_elastic_tier_without_a_machine_is_accepted_with_a_warning():
     shapes = [{"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2}]
     tier = {"name": "spot", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": shapes}
-    assert check(Ref("pool", "x"), spec_of("pool", {"tiers": [tier]}), NOTHING_ELSE) == [
+    assert admit(Ref("pool", "x"), spec_of("pool", {"tiers": [tier]}), NOTHING_ELSE) == [
         'spec.tiers[0].machine: not set, so tier "spot" launches no instances; set machine.image'
     ]

@@ -16,7 +16,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
-from rmctl.controllers.admission.checks import NODE_SERVICES
+from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.admission.checks import check
+from rmctl.api.http.resources.hooks import admit
 from rmctl.resources.names import Ref
 from tests.unit.controllers.test_admission import FakeCluster, an_entry, spec_of
 
@@ -16,7 +16,7 @@ KNOWN = FakeCluster(templates={("default", "cuda"): ENV}, secrets=frozenset({("d
 
 
 def warnings_of(kind: str, spec: dict[str, Any]) -> list[str]:
-    return check(Ref(kind, "x", "default"), spec_of(kind, spec), KNOWN)
+    return admit(Ref(kind, "x", "default"), spec_of(kind, spec), KNOWN)
 
 
 def a_bundle(**fields: Any) -> dict[str, Any]:

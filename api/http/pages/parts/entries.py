@@ -10,10 +10,10 @@ from typing import NamedTuple
 from rmctl.api.http.pages.parts.charts import Bar, JobShare, bar
 from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.render import page_url
+from rmctl.api.http.presentation import read_tiers
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.presenters.node import UNITS
 from rmctl.api.http.presenters.registry import present
-from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.resources.records import event_document
 from rmctl.controllers.fleet.status_index import StatusEntry, entry_of
 from rmctl.resources.durations import format_age

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.admission.checks import expected_jobs
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.kinds.job import JobStatus

@@ -13,7 +13,7 @@ from rmctl.api.http import threads
 from rmctl.api.http.memo import Memo
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
-from rmctl.controllers.admission import checks as admission
+from rmctl.controllers.admission import expanded_jobs
 from rmctl.resources.names import Ref
 from rmctl.store import queue, referrers, resources
 from rmctl.store.db.transaction import Tx
@@ -81,11 +81,11 @@ def test_writes_proceed_while_a_plan_is_running():
 def test_a_large_apply_expands_no_bundle_in_the_writer(served, monkeypatch):
     names: list[str] = []
 
-    def expand(*arguments: Any, real: Any = admission.expand) -> Any:
+    def expand(*arguments: Any, real: Any = expanded_jobs.expand) -> Any:
         names.append(threading.current_thread().name.partition("_")[0])
         return real(*arguments)
 
-    monkeypatch.setattr(admission, "expand", expand)
+    monkeypatch.setattr(expanded_jobs, "expand", expand)
     for command in ("first", "second"):
         assert served.apply(*bundles("large", 3, count=32, command=[command])).is_success
     assert set(names) == {"http-rehearse"}

@@ -18,7 +18,7 @@ from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.field_ownership import LAST_APPLIED
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
-from rmctl.controllers.admission.checks import NODE_SERVICES
+from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry
 from rmctl.resources.conditions import condition

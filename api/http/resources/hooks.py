@@ -1,0 +1,131 @@
+"""Each kind's part in a write, so that the generic routes do not branch on a kind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
+from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations
+from rmctl.api.http.services import Caller
+from rmctl.controllers.admission.alert import validate_alert
+from rmctl.controllers.admission.bundle import validate_bundle
+from rmctl.controllers.admission.drain import validate_drain
+from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
+from rmctl.controllers.admission.node import validate_node
+from rmctl.controllers.admission.node_service import validate_node_service
+from rmctl.controllers.admission.pool import validate_pool
+from rmctl.controllers.admission.reservation import validate_reservation
+from rmctl.controllers.admission.spare_pool import validate_spare_pool
+from rmctl.controllers.admission.template import validate_template
+from rmctl.controllers.admission.webhook import validate_webhook
+from rmctl.controllers.messages import retry_command
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds import spare_pool
+from rmctl.resources.kinds.schedule import Schedule
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import Spec
+from rmctl.resources.validation import FieldError, Invalid
+from rmctl.store.db.transaction import Tx
+
+
+class Hooks(NamedTuple):
+    """A kind's hooks, which do nothing by default. `Any` is the kind's own spec or resource.
+
+    `validate` returns its errors. `on_create`, `validate_update` and `validate_deletion` raise Problem.
+    """
+
+    validate: Callable[[Ref, Any, Lookups], ErrorsAndWarnings] = lambda *_: ()
+    """Checks a new or changed spec. It reads only through the lookups, so that its result can be cached."""
+    warnings: Callable[[Tx, Any, Any], Iterable[str]] = lambda *_: ()
+    """Warns about a write's consequences, given an existing resource before and after the write."""
+    immutable: tuple[str, ...] = ()
+    always_rehearsed: bool = False
+    """Whether even a small write runs on a draft first."""
+    on_create: Callable[[Tx, Ref, Document], migrations.SystemFields] = lambda *_: migrations.NO_FIELDS
+    validate_update: Callable[[Any, Document, Document], None] = lambda *_: None
+    """Checks a replace or patch, given the resource and its fields before and after."""
+    update_manager: str = ""
+    """The field manager for every replace and patch, instead of the caller's."""
+    interrupted: Callable[[Tx, Any, Lookups], affected_jobs.Interrupted] = lambda *_: affected_jobs.UNINTERRUPTED
+    """Finds the jobs that a new generation interrupts."""
+    is_restart: Callable[[Any, Any], bool] = lambda *_: False
+    """Whether a replace or patch is an explicit restart, whose restarted jobs are not reported."""
+    changes: Callable[[Any, Any], Iterable[Document]] = lambda *_: ()
+    """Lists the changed fields for the result of an apply."""
+    hint: Callable[[Any], str] = lambda _: ""
+    retry_hint: Callable[[Any], str] = lambda _: ""
+    """The hint for a write that changed nothing."""
+    validate_deletion: Callable[[Tx, Any, bool], None] = lambda *_: None
+    """The flag is true for a forced removal, which does not wait for finalizers."""
+    deletion_warnings: Callable[[Tx, Any, Caller], Iterable[str]] = lambda *_: ()
+    revivable: bool = False
+    """Whether a new spec or an undo cancels a pending deletion."""
+
+
+def hooks_of(kind: str) -> Hooks:
+    return HOOKS.get(kind, NO_HOOKS)
+
+
+def admit(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
+    """Check a spec that has passed schema validation, and return its warnings. Raises Invalid with all errors."""
+    findings = hooks_of(ref.kind).validate(ref, spec, lookups)
+    if errors := [finding for finding in findings if isinstance(finding, FieldError)]:
+        raise Invalid(errors)
+    return [finding for finding in findings if isinstance(finding, str)]
+
+
+def _schedule_hint(schedule: Schedule) -> str:
+    """Return a hint for a schedule that targets a job. Such a schedule triggers a reconcile, not a run."""
+    jobs = [wakes.key for wakes in schedule.spec.wakes if wakes.kind == "job"]
+    return f"this does not start the job: set `schedule` on {jobs[0]} in its bundle instead" if jobs else ""
+
+
+def _spare_changes(live: spare_pool.SparePool, written: spare_pool.SparePool) -> list[Document]:
+    changes = spare_pool.changes(spare_pool.fields_of(live.spec), spare_pool.fields_of(written.spec))
+    return [change.model_dump(mode="json", by_alias=True) for change in changes]
+
+
+NO_HOOKS = Hooks()
+HOOKS = {
+    "alert": Hooks(validate=validate_alert),
+    "bundle": Hooks(
+        validate=validate_bundle,
+        warnings=affected_jobs.warn_of_stopped_jobs,
+        interrupted=affected_jobs.interrupted_by_bundle,
+        is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
+        retry_hint=lambda bundle: "" if bundle.status.broken is None else retry_command(bundle),
+        revivable=True,
+    ),
+    "drain": Hooks(validate=validate_drain),
+    "interruption": Hooks(validate=validate_drain),
+    "job": Hooks(
+        warnings=affected_jobs.warn_if_still_stopped,
+        on_create=job_writes.reject_creation,
+        validate_update=job_writes.check_update,
+        update_manager=job_writes.VERBS_MANAGER,
+        validate_deletion=job_writes.reject_deletion,
+    ),
+    "migration": Hooks(
+        immutable=("job", "strategy", "targetNodeId", "overrideReservation", "force"),
+        on_create=migrations.system_fields,
+    ),
+    "node": Hooks(
+        validate=validate_node,
+        warnings=warn_of_abandoned_data,
+        immutable=("pool",),
+        validate_deletion=deletion_checks.check_node_unused,
+    ),
+    "node-service": Hooks(validate=validate_node_service, interrupted=affected_jobs.interrupted_by_node_service),
+    "pool": Hooks(validate=validate_pool, validate_deletion=deletion_checks.check_pool_unused),
+    "reservation": Hooks(validate=validate_reservation, always_rehearsed=True),  # a rejection must not wait for writes
+    "schedule": Hooks(hint=_schedule_hint),
+    "spare-pool": Hooks(validate=validate_spare_pool, changes=_spare_changes),
+    "template": Hooks(
+        validate=validate_template,
+        always_rehearsed=True,  # it can affect any number of bundles
+        interrupted=affected_jobs.interrupted_by_template,
+        deletion_warnings=deletion_checks.warn_of_template_users,
+    ),
+    "webhook": Hooks(validate=validate_webhook),
+}

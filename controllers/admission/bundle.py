@@ -1,0 +1,144 @@
+"""Validates a bundle."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from rmctl.controllers.admission.dependencies import check_dependencies
+from rmctl.controllers.admission.expanded_jobs import (
+    check_conflicts,
+    check_fences,
+    check_parameters,
+    check_secrets,
+    expected_jobs,
+    job_warnings,
+    list_references,
+)
+from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
+from rmctl.controllers.admission.missing_references import check_own_pool, check_pool, not_found
+from rmctl.controllers.scheduling.placement_requests import asks_of
+from rmctl.controllers.workloads.array_fields import change_errors
+from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.placement.devices.matching import MAX_ASKS
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_entry import member_name
+from rmctl.resources.kinds.job_references import PREFIX
+from rmctl.resources.kinds.node_service import PROJECT
+from rmctl.resources.names import ROLES, Ref
+from rmctl.resources.resource import Spec
+from rmctl.resources.validation import FieldError, Invalid
+
+
+def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWarnings:
+    problems, warnings = check_dependencies(ref.name, spec, partial(lookups.bundle, ref.project))
+    problems += check_own_pool(spec, lookups) + _service_name_conflict(ref, lookups)
+    problems += change_errors(spec, lookups.stored(ref))
+    if spec.resilience_policy is not None:
+        problems += check_pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
+    try:
+        jobs = expected_jobs(ref, spec, lookups)
+        problems += check_secrets(ref, jobs, lookups) + check_fences(jobs, lookups) + _groups(jobs)
+        problems += check_parameters(ref, jobs, lookups) + check_conflicts(ref, jobs, lookups) + _addresses(spec, jobs)
+    except Invalid as invalid:
+        return [*problems, *invalid.errors]
+    warnings += _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs) + _volume_owners(spec, lookups.stored(ref))
+    return [*problems, *warnings]
+
+
+def _service_name_conflict(ref: Ref, lookups: Lookups) -> list[FieldError]:
+    """Reject a new bundle that is named after a node service, since their job names would collide."""
+    service = Ref("node-service", ref.name)
+    if ref.project != PROJECT or lookups.stored(service) is None or lookups.stored(ref) is not None:
+        return []
+    return [FieldError("metadata.name", f"already in use by {service}, whose jobs are also in project {PROJECT}")]
+
+
+def _groups(jobs: Iterable[ExpectedJob]) -> list[FieldError]:
+    """Report a co-located group that requests too many kinds of devices on its node."""
+    paths = {job.key.job: f"spec.jobs[{job.entry}].coLocateWith" for job in jobs}
+    primary = {job.key.job: job.spec for job in jobs if job.key.role == ROLES[0]}
+    for name, job_spec in primary.items():
+        group = [job_spec, *(primary[other] for other in job_spec.co_locate_with if other in primary)]
+        request_count = sum(len(asks_of(member)) for member in group)
+        if len(group) > 1 and request_count > MAX_ASKS:
+            problem = f"the group requests {request_count} kinds of devices on one node; at most {MAX_ASKS} are allowed"
+            return [FieldError(paths[name], problem)]
+    return []
+
+
+def _addresses(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[FieldError]:
+    """Report references to jobs or ports that do not exist in this bundle."""
+    primary = {job.key.job: job for job in jobs if job.key.role == ROLES[0]}
+    entries = [entry.job_name for entry in spec.jobs]
+    problems = []
+    for field, reference in list_references(primary.values()):
+        target, known = primary.get(reference.job), entries if reference.field == "all" else list(primary)
+        if reference.bundle:
+            continue
+        if target is None or reference.job not in known:
+            problems.append(not_found(field, "job", reference.job, known))
+        elif target.spec.tasks is not None:
+            problems.append(FieldError(field, f'job "{reference.job}" is an array, which has no address'))
+        elif reference.field != "address" and not target.spec.requirements.reachable_ports():
+            name = f"${{{PREFIX}{reference.job}.{reference.field}}}"
+            remedy = f"add them to spec.jobs[{target.entry}].requirements"
+            scope = " other than on 127.0.0.1" if target.spec.requirements.loopback_ports else ""
+            problems.append(
+                FieldError(field, f'{name} has no value: job "{reference.job}" has no requiredHostPorts{scope}', remedy)
+            )
+    return list(dict.fromkeys(problems))
+
+
+def _awaited_jobs(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[str]:
+    """Warn about references to missing jobs in other bundles. These are not errors: the jobs may be created later."""
+    warnings: dict[str, str] = {}
+    for field, reference in list_references(jobs):
+        other = lookups.bundle(ref.project, reference.bundle) if reference.bundle else None
+        name = f"{reference.bundle}/{reference.job}"
+        if reference.bundle and reference.job not in _job_names(other):
+            missing = f'bundle "{reference.bundle}"' if other is None else f"job {name}"
+            message = f"{missing} does not exist yet; the job will wait for the address of {name}"
+            warnings.setdefault(reference.key, f"{field}: {message}")
+    return list(warnings.values())
+
+
+def _job_names(bundle: Document | None) -> set[str]:
+    entries = () if bundle is None else bundle.get("jobs", ())
+    counts = {entry["jobName"]: 1 if entry.get("tasks") else int(entry.get("count", 1)) for entry in entries}
+    return {member_name(name, index + 1) for name, count in counts.items() for index in range(count)}
+
+
+def _bundle_warnings(jobs: Iterable[ExpectedJob]) -> list[str]:
+    """Return one warning per entry and field, including fields inherited from templates."""
+    warnings = (
+        text for job in jobs for text in job_warnings(f"spec.jobs[{job.entry}]", job.spec, job.spec.requirements)
+    )
+    return list(dict.fromkeys(warnings))
+
+
+def _volume_owners(spec: BundleSpec, before: Spec | None) -> list[str]:
+    """Warn when several jobs start using one volume name without sharing it, or when a job's volume becomes shared."""
+    known = _volume_users(before)
+    unshared = [
+        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share it, list it in spec.volumes"
+        for name, jobs in _volume_users(spec).items()
+        if len(jobs) > 1 and not set(jobs) <= set(known.get(name, ()))
+    ]
+    return unshared + [
+        f"volume {name} now belongs to the bundle, and starts empty: the data of {', '.join(jobs)} is not copied to it"
+        for name, jobs in known.items()
+        if name in spec.volumes
+    ]
+
+
+def _volume_users(spec: Spec | None) -> dict[str, list[str]]:
+    """Map each volume name that the bundle does not share to the entries that mount it."""
+    users: dict[str, list[str]] = {}
+    if isinstance(spec, BundleSpec):
+        for entry in spec.jobs:
+            for name in () if entry.container is None else entry.container.named_volumes:
+                if name not in spec.volumes:
+                    users.setdefault(name, []).append(entry.job_name)
+    return users

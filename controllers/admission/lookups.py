@@ -1,0 +1,60 @@
+"""What a kind's `validate` hook can read, and what it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Protocol
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import Spec
+from rmctl.resources.validation import FieldError
+
+ErrorsAndWarnings = Sequence[FieldError | str]
+"""A string is a warning. Warnings are dropped if there is any error."""
+
+
+class Lookups(Protocol):
+    """Looks up other resources, both in the store and in the same request."""
+
+    def pool(self, name: str) -> Document | None:
+        """Return the pool's spec, or None if the pool does not exist."""
+        ...
+
+    def pools(self) -> Iterable[str]: ...
+
+    def template(self, project: str, name: str) -> Document | None:
+        """Return the template's spec, or None if the template does not exist."""
+        ...
+
+    def template_names(self) -> Iterable[str]:
+        """Return the template names across all projects."""
+        ...
+
+    def bundle(self, project: str, name: str) -> Document | None:
+        """Return the bundle's spec, or None if the bundle does not exist."""
+        ...
+
+    def secret(self, project: str, name: str, key: str) -> bool:
+        """Return True if the secret exists and contains the key."""
+        ...
+
+    def blob(self, project: str, digest: str) -> bool:
+        """Return True if the blob has been uploaded to the project."""
+        ...
+
+    def criteria(self) -> Collection[str]:
+        """Return the valid ranking criteria. Empty if they are unknown, for example when validating offline."""
+        ...
+
+    def stored(self, ref: Ref) -> Spec | None:
+        """Return the resource's spec before this write, or None if the resource is new."""
+        ...
+
+    def experiment(self, name: str) -> bool:
+        """Return True if the experiment is enabled in the server settings."""
+        ...
+
+    def fenced_jobs(self, pool: str) -> Iterable[str]:
+        """Return the pool's jobs that have `onDisconnect: stop`."""
+        ...

@@ -1,0 +1,62 @@
+"""Validates a node service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from rmctl.controllers.admission.expanded_jobs import (
+    check_conflicts,
+    check_fences,
+    check_parameters,
+    check_secrets,
+    job_warnings,
+    list_references,
+)
+from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
+from rmctl.controllers.admission.missing_references import check_own_pool, not_found
+from rmctl.controllers.workloads.service_jobs import expand_service, in_service, template_name
+from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
+from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.names import Ref
+from rmctl.resources.validation import FieldError, Invalid
+
+NODE_SERVICES = "nodeServices"
+NOT_ENABLED = "node services are experimental and are not enabled on this server"
+ENABLE = "add experimental.nodeServices = true at the top of the `rmctl server --config` file, and restart the server"
+NO_ADDRESSES = "node services cannot reference job addresses"
+
+
+def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> ErrorsAndWarnings:
+    """Validate a node service by the same rules as a bundle that contains its job."""
+    if not lookups.experiment(NODE_SERVICES):
+        return [FieldError("kind", NOT_ENABLED, ENABLE, code="experimentalNotEnabled")]
+    bundle_ref = Ref("bundle", ref.name, PROJECT)
+    pools = [spec.pool] if spec.pool is not None else sorted(lookups.pools())
+    problems = check_own_pool(spec, lookups) + _tiers(spec, pools, lookups)
+    if lookups.stored(bundle_ref) is not None:
+        conflict = f"already in use by {bundle_ref} in project {PROJECT}; their job names would collide"
+        problems.append(FieldError("metadata.name", conflict))
+    template = lookups.template(PROJECT, template_name(ref.name, spec))
+    templates = {} if template is None else {template_name(ref.name, spec): TemplateSpec.model_validate(template)}
+    try:
+        service_job = expand_service(ref.name, spec, templates)
+    except Invalid as invalid:
+        return [*problems, *invalid.errors]
+    jobs = [replace(service_job, spec=service_job.spec.model_copy(update={"pool": pool})) for pool in pools]
+    errors = check_secrets(bundle_ref, jobs[:1], lookups) + check_fences(jobs, lookups)
+    errors += check_parameters(bundle_ref, jobs[:1], lookups) + check_conflicts(bundle_ref, jobs[:1], lookups)
+    errors += [
+        FieldError(field, NO_ADDRESSES) for field in dict.fromkeys(field for field, _ in list_references(jobs[:1]))
+    ]
+    return [*problems, *map(in_service, errors), *job_warnings("spec.job", spec.job, spec.job.requirements)]
+
+
+def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:
+    """Report tiers that none of the pools defines."""
+    known = {str(tier.get("name")) for pool in pools for tier in (lookups.pool(pool) or {}).get("tiers", ())}
+    return [
+        not_found(f"spec.tiers[{index}]", "tier", name, known)
+        for index, name in enumerate(spec.tiers)
+        if known and name not in known
+    ]

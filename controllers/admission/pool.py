@@ -1,0 +1,47 @@
+"""Validates a pool."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from rmctl.controllers.admission.expanded_jobs import FENCE_MARGIN_TEXT, MIN_LOST_SECONDS_TEXT
+from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
+from rmctl.resources.kinds.launch_rules import launch_warnings
+from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.names import Ref
+from rmctl.resources.validation import FieldError
+
+
+def validate_pool(ref: Ref, spec: PoolSpec, lookups: Lookups) -> ErrorsAndWarnings:
+    errors = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria())
+    return [*errors, *_tiers_without_machine(spec), *launch_warnings(spec)]
+
+
+def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
+    fenced_jobs = () if spec.disconnect.fences else sorted(lookups.fenced_jobs(ref.name))
+    if not fenced_jobs:
+        return []
+    problem = (
+        f"must be at least {MIN_LOST_SECONDS_TEXT}: {fenced_jobs[0]} has onDisconnect `stop`, "
+        f"which needs {FENCE_MARGIN_TEXT} before a node is declared lost"
+    )
+    return [FieldError("spec.disconnect.lostSeconds", problem, "")]
+
+
+def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
+    if not known or isinstance(spec.ranking, str):
+        return []
+    return [
+        FieldError(f"spec.ranking.levels[{index}]", f'"{name}" is not one of {", ".join(known)}')
+        for index, level in enumerate(spec.ranking.levels)
+        for name in level
+        if name not in known
+    ]
+
+
+def _tiers_without_machine(spec: PoolSpec) -> list[str]:
+    return [
+        f'spec.tiers[{index}].machine: not set, so tier "{tier.name}" launches no instances; set machine.image'
+        for index, tier in enumerate(spec.tiers)
+        if tier.lacks_machine
+    ]
