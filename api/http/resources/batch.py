@@ -17,15 +17,15 @@ from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import attached_secrets, limits, writes
-from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, preview_admission
+from rmctl.api.http.resources import attached_secrets, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
+from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined, Unresolved
-from rmctl.resources.kinds.schedule import Schedule
 from rmctl.resources.model import describe_type
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
@@ -35,8 +35,7 @@ from rmctl.store.auth import secret_retention
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
-from rmctl.store.replay import Replay
-from rmctl.store.resource_rows import RESOURCES
+from rmctl.store.rehearsal import Rehearsal
 from rmctl.store.specs.generations import OPERATIONS
 
 T = TypeVar("T")
@@ -49,7 +48,7 @@ DocumentProblems = list[tuple[int, Problem]]
 class Batch(NamedTuple):
     options: WriteOptions
     submissions: list[Submission]
-    prevalidate: bool
+    rehearse: bool
 
 
 class BatchRoutes(RouteGroup):
@@ -66,7 +65,7 @@ class BatchRoutes(RouteGroup):
             raise bad_request("admission: requires dryRun; or use `POST /apis/rmctl/v1/plan`, which is read-only")
         if not options.dry_run:
             await self._store_secret_values(submissions, options)
-        replay = new_replay() if rehearse and not options.dry_run else None
+        rehearsal = new_rehearsal() if rehearse and not options.dry_run else None
 
         # `Threads.write` passes this function to a worker thread, where the store's writer calls it inside a
         # transaction that may be shared with other requests' writes.
@@ -78,7 +77,7 @@ class BatchRoutes(RouteGroup):
             tx: Tx,
         ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str]]:
             fleet = copy_fleet(tx, self._services) if wants_admission else None
-            written = apply(tx, submissions, options, self._services.criteria, audited=caller, replay=replay)
+            written = apply(tx, submissions, options, self._services.criteria, audited=caller, rehearsal=rehearsal)
             changed = [(result.resource, result.outcome == "configured" and result.spec_changed) for result in written]
             return (
                 written,
@@ -88,7 +87,7 @@ class BatchRoutes(RouteGroup):
             )
 
         written, preview, pause_notices, guards = await self._threads.write(
-            apply_and_audit, dry_run=options.dry_run, prevalidate=rehearse
+            apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
         respond = partial(_response, written, preview, pause_notices, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
@@ -109,8 +108,8 @@ class BatchRoutes(RouteGroup):
         await self._threads.run_writing(partial(attached_secrets.store_values, values, files))
 
 
-def new_replay() -> Replay[writes.WriteResult]:
-    return Replay(lambda written, resource: changed(written, resource=resource))
+def new_rehearsal() -> Rehearsal[writes.WriteResult]:
+    return Rehearsal(lambda written, resource: changed(written, resource=resource))
 
 
 def _response(
@@ -141,8 +140,8 @@ async def read_request(request: Request, files: SecretFiles | None, *, planned: 
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
-        prevalidate = limits.needs_prevalidation(specs, limits.check(specs, planned=planned))
-        return Batch(options, submissions, prevalidate), body.get("secrets")
+        rehearse = request_size.needs_rehearsal(specs, request_size.check(specs, planned=planned))
+        return Batch(options, submissions, rehearse), body.get("secrets")
 
     batch, entries = await messages.parse_with(read, await messages.body(request))
     if entries is None:
@@ -171,7 +170,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
     if not isinstance(documents, list) or not documents:
         raise bad_request("documents: expected a non-empty list of objects")
     if len(documents) > MAX_DOCUMENTS:
-        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=limits.SPLIT_HINT)
+        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=request_size.SPLIT_HINT)
     dry_run = body.get("dryRun")
     if dry_run not in (None, False, True, "", "All"):
         raise bad_request('dryRun: expected true, false or "All"')
@@ -216,12 +215,12 @@ def apply(
     criteria: Sequence[str] = (),
     *,
     audited: Caller | None = None,
-    replay: Replay[writes.WriteResult] | None = None,
+    rehearsal: Rehearsal[writes.WriteResult] | None = None,
 ) -> list[writes.WriteResult]:
     """Apply all documents atomically, and return the results in document order.
 
-    If `audited` is set, the writes are recorded in the audit log under that caller. `replay` lets the real write reuse
-    the writes made during prevalidation.
+    If `audited` is set, the writes are recorded in the audit log under that caller. `rehearsal` lets the real write
+    reuse the writes made on the draft.
 
     Raises a single Problem that combines the errors of all documents. If custom kind definitions must be evaluated
     first, raises a single Unresolved whose callback evaluates all of them.
@@ -237,9 +236,10 @@ def apply(
 
     def write_or_replay(submission: Submission) -> writes.WriteResult:
         ref = submission.ref
-        if replay is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
+        if rehearsal is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
             return write(submission)
-        return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
+        is_current = partial(writes.is_still_admitted, ref, options, lookups)
+        return rehearsal.run(tx, ref, partial(write, submission), is_current)
 
     def write_with_secret(submission: Submission) -> writes.WriteResult:
         warnings = attached_secrets.warn_of_missed_restart(tx, submission)
@@ -247,11 +247,8 @@ def apply(
         written = write_or_replay(submission)
         return written if secret is None else changed(written, secret=secret).with_warnings(warnings)
 
-    if replay is not None:
-        refs = [submission.ref for submission in submissions]
-        if RESOURCES.may_have_kind(tx, "node-service"):  # admission looks for one with each bundle's name
-            refs += [Ref("node-service", ref.name) for ref in refs if ref.kind == "bundle"]
-        replay.begin(tx, refs)
+    if rehearsal is not None:
+        rehearsal.begin(tx, lookups.expected_reads())
     return write_all((submission.ref, partial(write_with_secret, submission)) for submission in submissions)
 
 
@@ -304,21 +301,15 @@ def result_document(written: writes.WriteResult) -> Document:
     if written.secret is not None:
         result["secret"] = written.secret.to_document()
     if written.changes:
-        result["changes"] = [change.model_dump(mode="json", by_alias=True) for change in written.changes]
+        result["changes"] = list(written.changes)
     if written.outcome == "configured" and written.spec_changed:
         result["replaced"] = written.resource.generation - 1
-    hint = written.hint or _schedule_hint(written.resource)
+    hint = written.hint or hooks_of(ref.kind).hint(written.resource)
     if hint:
         result["hint"] = hint
-    if written.kept:
-        result["kept"] = [field._asdict() for field in written.kept]
+    if written.retained:
+        result["kept"] = [field._asdict() for field in written.retained]
     return {**result, "object": to_wire(written.resource)}
-
-
-def _schedule_hint(resource: object) -> str:
-    """Return a hint for a schedule that targets a job. Such a schedule triggers a reconcile, not a run."""
-    jobs = [wakes.key for wakes in resource.spec.wakes if wakes.kind == "job"] if isinstance(resource, Schedule) else []
-    return f"this does not start the job: set `schedule` on {jobs[0]} in its bundle instead" if jobs else ""
 
 
 def _with_default_project(document: object, project: str | None) -> object:
