@@ -19,8 +19,6 @@ from rmctl.resources.canonical_json import Document
 
 log = structlog.get_logger("rmctl.plugins")
 MODULE = "rmctl.controllers.plugins.worker"
-CHILD_ONLY_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
-"""Environment variables set only for the child. Processes that the child spawns do not inherit them."""
 GRACE_SECONDS = 1.0
 MAX_LINES = 200
 """The maximum number of output lines logged per child. The rest is read and discarded."""

@@ -13,7 +13,6 @@ from typing import Any
 
 from rmctl.controllers.definitions.ipc.channel import Channel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
-from rmctl.controllers.plugins.child_process import CHILD_ONLY_VARIABLES
 from rmctl.controllers.plugins.loading import load, sources
 from rmctl.controllers.plugins.protocol import (
     Admit,
@@ -29,6 +28,9 @@ from rmctl.controllers.plugins.protocol import (
 from rmctl.placement.plugins.interface import Plugin, PluginRun, read_only_request
 from rmctl.placement.plugins.sandbox import PluginFailed, as_reason, call_sandboxed
 from rmctl.resources.canonical_json import Document
+
+CHILD_ONLY_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
+"""Environment variables that the server sets only for this process. Processes that it spawns do not inherit them."""
 from rmctl.resources.validation import Invalid
 
 Mark = Callable[[int], None]

@@ -1,4 +1,4 @@
-"""Every module starts with a one-sentence docstring summary."""
+"""Every module starts with a one-sentence docstring summary, and has its place in a package."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import re
 import tokenize
 from pathlib import Path
 
-import pytest
+from tests.architecture.tree import PACKAGES, ROOT, modules, relative_path
 
-from tests.architecture.tree import PACKAGES, modules, relative_path
-
-ALL_MODULES = modules(*PACKAGES, "migrations", "tests", "benchmarks")
+MAX_LOOSE_CONTROLLER_MODULES = 5
 
 
 def docstring(path: Path) -> str:
@@ -21,8 +19,16 @@ def docstring(path: Path) -> str:
     return ast.literal_eval(first.string).strip() if first.type == tokenize.STRING else ""
 
 
-@pytest.mark.parametrize("path", ALL_MODULES, ids=relative_path)
-def test_a_module_opens_with_one_sentence(path: Path) -> None:
-    opening = (docstring(path)).split("\n\n")[0].replace("\n", " ")
-    assert opening.endswith((".", "?"))
-    assert not re.search(r"[.?!] [A-Z]", opening)
+def opens_with_one_sentence(path: Path) -> bool:
+    opening = docstring(path).split("\n\n")[0].replace("\n", " ")
+    return opening.endswith((".", "?")) and not re.search(r"[.?!] [A-Z]", opening)
+
+
+def test_every_module_opens_with_one_sentence() -> None:
+    paths = modules(*PACKAGES, "migrations", "tests", "benchmarks")
+    assert [relative_path(path) for path in paths if not opens_with_one_sentence(path)] == []
+
+
+def test_few_modules_are_directly_in_controllers() -> None:
+    """Code that several kinds share belongs in one of the packages on the architecture page."""
+    assert len(list((ROOT / "controllers").glob("*.py"))) <= MAX_LOOSE_CONTROLLER_MODULES

@@ -40,10 +40,10 @@ def manifests() -> list[Any]:
     return params
 
 
-@pytest.mark.parametrize("page", ALL_PAGES, ids=relative_path)
-def test_links_point_to_existing_files(page: Path) -> None:
-    targets = [target for target in LINK.findall(page.read_text(encoding="utf-8")) if "://" not in target]
-    assert [target for target in targets if not (page.parent / target).exists()] == []
+def test_links_point_to_existing_files() -> None:
+    links = ((page, target) for page in ALL_PAGES for target in LINK.findall(page.read_text(encoding="utf-8")))
+    local = ((page, target) for page, target in links if "://" not in target)
+    assert [(relative_path(page), target) for page, target in local if not (page.parent / target).exists()] == []
 
 
 def test_every_page_is_in_a_table_of_contents() -> None:

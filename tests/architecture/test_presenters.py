@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -44,9 +43,9 @@ def names_kind(node: ast.expr | None) -> bool:
     return isinstance(node, ast.Constant) and node.value in KINDS
 
 
-@pytest.mark.parametrize("path", RENDERERS, ids=relative_path)
-def test_a_renderer_has_no_table_or_branch_by_kind(path: Path) -> None:
-    assert list(kind_dependencies(parsed(path))) == []
+def test_no_renderer_has_a_table_or_branch_by_kind() -> None:
+    branches = {relative_path(path): list(kind_dependencies(parsed(path))) for path in RENDERERS}
+    assert {path: lines for path, lines in branches.items() if lines} == {}
 
 
 @pytest.mark.parametrize(

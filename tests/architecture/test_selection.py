@@ -20,6 +20,8 @@ def test_plain(): pass
 def test_slow(): pass
 @pytest.mark.needs("promtool")
 def test_with_program(): pass
+@pytest.mark.night
+def test_at_night(): pass
 """
 END_TO_END = """\
 import pytest
@@ -43,7 +45,7 @@ def run(directory: Path, *arguments: str) -> tuple[dict[str, str], str]:
 def test_the_default_run_reports_the_number_of_deselected_tests(tmp_path):
     outcomes, out = run(tmp_path, "-p", "xdist.plugin", "-n", "1")
     assert outcomes == {"plain": "PASSED", "main_path": "PASSED"}
-    assert "Left out 3 tests: 2 are slow, and 1 need" in out
+    assert "Left out 4 tests: 3 are slow, and 1 need" in out
     assert "./dev test --all" in out
 
 
@@ -55,7 +57,10 @@ def test_remaining_runs_the_other_tests_and_fails_on_a_missing_program(tmp_path)
 
 @pytest.mark.parametrize(
     ("argument", "expected"),
-    [("--all", "main_path plain slow story with_program"), ("test_unit.py", "plain slow with_program")],
+    [
+        ("--all", "at_night main_path plain slow story with_program"),
+        ("test_unit.py", "at_night plain slow with_program"),
+    ],
 )
 def test_nothing_is_deselected_with_all_or_an_explicit_file(tmp_path, argument, expected):
     outcomes, out = run(tmp_path, argument)

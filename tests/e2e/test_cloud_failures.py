@@ -31,6 +31,7 @@ FIRST_TWO, THIRD = slice(2), slice(2, 3)
 NO_CAPACITY = {"aws": "InsufficientInstanceCapacity", "oci": "Out of host capacity."}
 UNAVAILABLE = Reply(503, b'{"code": "ServiceUnavailable", "message": "down"}', {"Content-Type": "application/json"})
 only_oci = pytest.mark.parametrize("stage", ["oci"], indirect=True)
+both = pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
 
 
 def by_title(report: Report) -> dict[str, tuple[Row, ...]]:
@@ -43,9 +44,10 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
         yield instance
 
 
-@pytest.fixture(params=["aws", "oci"])
+@pytest.fixture
 def stage(request: pytest.FixtureRequest, clouds: Clouds) -> Iterator[CascadeStage]:
-    with cascade(request.param, clouds) as instance:
+    """The controllers' policy is the same for every provider. Tests of a provider's own responses run on both."""
+    with cascade(getattr(request, "param", "aws"), clouds) as instance:
         yield instance
 
 
@@ -64,6 +66,7 @@ def test_rejected_launches_spill_to_the_next_tier_immediately_and_are_not_charge
     stage.run(10, stage.is_running)
 
 
+@both
 def test_why_quotes_the_provider_and_suggests_no_join_when_no_tier_has_capacity(stage: CascadeStage) -> None:
     stage.world.full = set(stage.zones)
     stage.apply({"name": "own", "kind": "local-servers", "scaleOut": "fixed"}, stage.tier("spot", types=2))
@@ -76,6 +79,7 @@ def test_why_quotes_the_provider_and_suggests_no_join_when_no_tier_has_capacity(
         assert "a new" not in str(by_title(reasons).get("Current placement result"))
 
 
+@both
 def test_rejected_credentials_back_off_the_whole_tier(stage: CascadeStage) -> None:
     stage.world.faults["launch"].append(Fault("CREDENTIALS"))
     stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), stage.tier("od", zones=THIRD))
@@ -83,6 +87,7 @@ def test_rejected_credentials_back_off_the_whole_tier(stage: CascadeStage) -> No
     assert (stage.world.calls["launch"], stage.launched()) == (2, [("od", stage.zones[2])])
 
 
+@both
 def test_a_tier_whose_provider_is_down_is_skipped_and_its_launch_is_not_resent(stage: CascadeStage) -> None:
     down = stage.world.faults["launch"]
     down.extend([Fault("UNKNOWN")] * 3)
@@ -93,6 +98,7 @@ def test_a_tier_whose_provider_is_down_is_skipped_and_its_launch_is_not_resent(s
     assert (stage.world.calls["launch"], stage.launched()) == (4, [("two", stage.zones[2])])
 
 
+@both
 def test_an_abandoned_launch_that_happened_after_all_is_terminated(stage: CascadeStage) -> None:
     stage.boots = lambda machine: machine.tags[TIER_TAG] == "two"
     stage.world.faults["launch"].extend([Fault("UNKNOWN", "late", 40), Fault("UNKNOWN")])
@@ -125,6 +131,7 @@ def test_the_launch_of_a_deleted_job_is_not_sent_again(stage: CascadeStage) -> N
     assert (stage.world.calls["launch"], stage.world.instances) == (1, {})
 
 
+@both
 def test_a_rejection_after_a_crash_during_the_call_does_not_block_the_job(stage: CascadeStage) -> None:
     stage.world.full = {stage.zones[0]}
     stage.apply(stage.tier("spot"), stage.tier("od", zones=THIRD))
@@ -136,6 +143,7 @@ def test_a_rejection_after_a_crash_during_the_call_does_not_block_the_job(stage:
     assert (stage.world.calls["launch"], stage.launched()) == (2, [("od", stage.zones[2])])
 
 
+@both
 def test_a_late_failure_backs_off_its_zone_and_is_quoted(stage: CascadeStage) -> None:
     stage.site.late_failures[stage.zones[0]] = "NO_CAPACITY"
     stage.apply(stage.tier("spot", zones=FIRST_TWO), stage.tier("od", zones=THIRD))
@@ -190,6 +198,7 @@ def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stag
     assert len(stage.world.live_instances) == 1
 
 
+@both
 def test_why_shows_the_console_of_an_instance_that_never_joins_without_the_token(stage: CascadeStage) -> None:
     stage.boots = lambda _machine: False
     stage.apply(stage.tier("spot", **QUICK))
@@ -272,6 +281,7 @@ def test_a_termination_that_an_earlier_release_left_rejected_is_resumed(stage: C
 
 
 @pytest.mark.parametrize("on_disconnect", ["replace", "hold"])
+@both
 def test_a_confirmed_termination_frees_a_job_whose_stop_was_never_reported(
     stage: CascadeStage, on_disconnect: str
 ) -> None:

@@ -15,6 +15,7 @@ from tests.support.cli_runs import CliResult
 from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.http_serving import a_document
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
 BUNDLE = """\
@@ -146,8 +147,7 @@ def test_a_server_that_is_killed_during_a_pull_starts_one_container(shop: Contai
     site.push_shell(f"{site.registry}/late:1")
     with site.paused_registry():
         assert shop.fleet.rmctl("apply", "-f", "-", stdin=shop.manifest(f"{site.registry}/late:1")).code == 0
-        while "pulling" not in shop.fleet.rmctl("why", "site/web").out:
-            pass
+        until(lambda: shop.fleet.rmctl("why", "site/web").out, lambda out: "pulling" in out)
         shop.server.popen.kill()
         shop.server.popen.wait()
     shop.server = shop.fleet.server()

@@ -147,8 +147,7 @@ def test_a_starting_server_does_not_void_its_own_claims(fleet: Fleet) -> None:
     log = fleet.directory / "server.log"
     log.unlink()
     serve(fleet)
-    while log.read_text().count('"kind": "busy"') < 8:
-        fleet.rmctl("server", "status")
+    until(log.read_text, lambda text: text.count('"kind": "busy"') >= 8)
     assert "claim lost" not in log.read_text()
 
 

@@ -25,6 +25,7 @@ from rmctl.resources.records.effect import Applied, ApplyResult, Rejected, Unkno
 from tests.architecture.tree import ROOT
 from tests.support.agent_world import AgentProcess, World, a_world
 from tests.support.sampling import WHOLE
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.req("F316", "F317", "F318", "F319", "F408")]
 COUNTER = """
@@ -144,8 +145,7 @@ class Moves:
     async def wait_until_recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
         """Wait until the agent has persisted this value."""
         directory = InstanceDirectory(self.world.directory / node / "instances" / job.instance)
-        while (directory.handover() or {}).get(field) != value:
-            await anyio.lowlevel.checkpoint()
+        await to_thread.run_sync(until, lambda: (directory.handover() or {}).get(field), lambda stored: stored == value)
 
     async def restart(self, node: str) -> None:
         await self.agents[node].kill()
@@ -181,8 +181,7 @@ class Moves:
     async def wait_for_progress(self) -> None:
         """Wait until the counter advances."""
         before = len(self.numbers())
-        while len(self.numbers()) <= before:
-            await anyio.lowlevel.checkpoint()
+        await to_thread.run_sync(until, lambda: len(self.numbers()) > before)
 
 
 def a_target(source: StartJob, attempt: int) -> StartJob:
@@ -290,8 +289,7 @@ async def test_job_sockets_work_with_a_long_data_directory_path(world: World):
     job = world.job(command=[sys.executable, "-c", COUNTER, str(sink)], env={"PYTHONPATH": str(ROOT)})
     try:
         assert isinstance(await world.send(job), Applied)
-        while not sink.exists():
-            await anyio.lowlevel.checkpoint()
+        await to_thread.run_sync(until, sink.exists)
         assert socket_path(data, job.instance).is_socket()
         await world.stop(job)
         await world.state(job, "exited")

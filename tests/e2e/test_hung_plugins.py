@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from tests.support.fleet import SLEEPER, Fleet, a_fleet
+from tests.support.waiting import until
 
 PLUGIN = """
 import time
@@ -100,9 +101,8 @@ def test_a_hung_filter_rejects_its_nodes_while_other_jobs_are_placed(fleet: Flee
     apply_bundle(fleet, "news")
     placed = fleet.rmctl("wait", "bundle/news")
     assert placed.code == 0, placed.err
-    output = ""
-    while REASON not in output:
-        output = fleet.rmctl("get", "bundle/stuck", "job/stuck.primary.main", "-o", "json").out
+    stuck = ("bundle/stuck", "job/stuck.primary.main")
+    output = until(lambda: fleet.rmctl("get", *stuck, "-o", "json").out, lambda out: REASON in out)
     assert f"no node fits: 1 node is rejected by {REASON}" in output
     assert f"1 node is rejected by {REASON}" in fleet.rmctl("why", "job/stuck.primary.main").out
     wait_for_exit(child)  # the hung worker has been replaced

@@ -11,6 +11,8 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from tests.architecture.tree import ROOT
 
 BACKEND = """
@@ -56,6 +58,7 @@ def release(directory: Path, name: str, version: str, requires: str = "") -> str
     return f"{name}=={version} \\\n    --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}\n"
 
 
+@pytest.mark.night
 def test_a_release_that_is_newer_than_the_lock_changes_nothing(tmp_path: Path) -> None:
     """The locked `framework` requires `library[fast]`, but the lock file lists `library` without the extra."""
     released, checkout, programs = tmp_path / "released", tmp_path / "checkout", tmp_path / "programs"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -90,10 +89,7 @@ def migrate(fleet: Fleet, name: str = "3f9c1e2a", *, killed: bool = False, **spe
 
 def outcome(fleet: Fleet, name: str = "3f9c1e2a"):
     """Waits for the migration to finish, and returns its status."""
-    while True:
-        migration = get(fleet, f"migration/{name}")
-        if migration["status"].get("outcome"):
-            return migration["status"]
+    return until(lambda: get(fleet, f"migration/{name}")["status"], lambda status: status.get("outcome"))
 
 
 def beats(file: Path) -> list[tuple[float, int]]:
@@ -226,8 +222,7 @@ def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, vi
         until(lambda: not get(fleet, "job/beats/primary/main")["status"].get("move"))
         heartbeats = beats(file)
         last = heartbeats[-1][1]
-        while (latest := beats(file))[-1][0] < heartbeats[-1][0] + 1:
-            time.sleep(0.01)
+        latest = until(lambda: beats(file), lambda latest: latest[-1][0] >= heartbeats[-1][0] + 1)
         assert {pid for at, pid in latest if at > heartbeats[-1][0] + 0.2} == {last}
         if strategy == "stopThenStart":
             pids = [pid for _, pid in latest]

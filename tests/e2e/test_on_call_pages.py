@@ -24,7 +24,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("chromium")
 AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
-VIOLATIONS = """axe.run({resultTypes: ['violations'], preload: false}).then(
+VIOLATIONS = """axe.run({{resultTypes: ['violations'], preload: false, {rules}}}).then(
     result => result.violations.map(rule => [rule.id, rule.nodes[0].html.slice(0, 200)]))"""
 OVERFLOWING = """[...document.querySelectorAll('html, main, main div:not(.log), tbody tr > *, p, h1, dd, form')]
     .filter(element => element.scrollWidth > Math.max(element.offsetWidth, element.clientWidth) + 1)
@@ -99,18 +99,17 @@ def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
 
 @pytest.mark.parametrize("size", [PHONE, TABLET, WIDE], ids=["phone", "tablet", "wide"])
 def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page, size):
-    """axe-core passes in both themes, and hostile strings stay inside their containers at every width."""
+    """axe-core passes in both themes, and hostile strings stay inside their containers. A theme only sets colors."""
     problems = {}
     for name, path in scene.pages.items():
         page.visit(scene.home + path)
         page.evaluate("document.querySelectorAll('details').forEach(details => { details.open = true; })")
-        for window in (WIDE, TABLET, PHONE):
-            page.show(*window, dark=False)
-            problems[name, window] = page.evaluate(OVERFLOWING)
+        page.show(*size, dark=False)
+        problems[name, "overflow"] = page.evaluate(OVERFLOWING)
         page.evaluate(AXE)
-        for theme in ("light", "dark"):
-            page.show(*size, dark=theme == "dark")
-            problems[name, theme] = page.evaluate(VIOLATIONS)
+        problems[name, "light"] = page.evaluate(VIOLATIONS.format(rules=""))
+        page.show(*size, dark=True)
+        problems[name, "dark"] = page.evaluate(VIOLATIONS.format(rules="runOnly: ['cat.color']"))
     assert ({where: faults for where, faults in problems.items() if faults}, page.console_errors) == ({}, [])
 
 

@@ -89,12 +89,14 @@ def test_the_wheel_runs_the_examples(wheel: Path, project: Path, golden: Callabl
     golden("cli/demo-once.txt", run_examples(install(str(wheel), project / "environment")))
 
 
+@pytest.mark.night
 def test_an_installation_from_git_runs_the_examples(project: Path) -> None:
     """It installs the last commit, whose output may differ from the working tree's golden file."""
     output = run_examples(install(f"git+file://{ROOT}", project / "environment"))
     assert {"bundle/hello", "pull-request/acme/site#12", "text-file/motd"} <= set(output.split())
 
 
+@pytest.mark.night
 def test_the_sdist_installs_the_same_files_as_the_wheel(wheel: Path, tmp_path: Path) -> None:
     programs = install(str(build("sdist", tmp_path / "sdist")), tmp_path / "environment")
     (packages,) = programs.parent.glob("lib/python*/site-packages")

@@ -54,7 +54,7 @@ def build(ctx, params):
 """
 
 
-@pytest.fixture(params=["store", "dbos"])
+@pytest.fixture(params=["store", pytest.param("dbos", marks=pytest.mark.night)])
 def harness(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[HostHarness]:
     with a_host_harness(tmp_path, engine=request.param) as opened:
         opened.put("site")
@@ -101,6 +101,7 @@ def enqueue_count(harness: HostHarness) -> int:
 
 
 @pytest.mark.req("T42", "T44")
+@pytest.mark.parametrize("harness", ["store", "dbos"], indirect=True)
 def test_a_workflow_runs_to_completion_and_enqueues_its_parent(harness: HostHarness) -> None:
     put(harness, STEPS.format(body='note(directory, "b")'))
     run_id = request_run(harness)
@@ -151,7 +152,13 @@ def build(ctx, params):
 
 @pytest.mark.req("T45")
 @pytest.mark.parametrize(
-    ("harness", "victim"), [("store", "getpid"), ("dbos", "getpid"), ("dbos", "getppid")], indirect=["harness"]
+    ("harness", "victim"),
+    [
+        ("store", "getpid"),
+        pytest.param("dbos", "getpid", marks=pytest.mark.night),
+        pytest.param("dbos", "getppid", marks=pytest.mark.night),
+    ],
+    indirect=["harness"],
 )
 def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(harness: HostHarness, victim: str) -> None:
     """Kills before each step's work, and again before it is recorded. DBOS is tested with both runner and worker."""
@@ -436,6 +443,7 @@ def test_a_fork_skips_completed_steps_and_retries_the_failed_one(harness: HostHa
 
 
 @pytest.mark.req("T42", "T45")
+@pytest.mark.night
 def test_a_run_resumes_on_the_engine_that_started_it(tmp_path: Path) -> None:
     """This holds even if the setting has changed, because that engine stores the run's steps."""
     body = """

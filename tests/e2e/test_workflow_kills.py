@@ -34,7 +34,7 @@ async def reconcile(ctx: Context, resource: Resource):
 """
 
 
-@pytest.fixture(params=["store", "dbos"])
+@pytest.fixture(params=["store", pytest.param("dbos", marks=pytest.mark.night)])
 def fleet(request: pytest.FixtureRequest) -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         directory = Path(name)
@@ -110,7 +110,13 @@ def build(ctx, params):
 
 @pytest.mark.req("T45")
 @pytest.mark.parametrize(
-    ("fleet", "victim"), [("store", "server"), ("dbos", "server"), ("dbos", "worker")], indirect=["fleet"]
+    ("fleet", "victim"),
+    [
+        ("store", "server"),
+        pytest.param("dbos", "server", marks=pytest.mark.night),
+        pytest.param("dbos", "worker", marks=pytest.mark.night),
+    ],
+    indirect=["fleet"],
 )
 def test_a_run_survives_a_server_or_worker_kill_at_every_step(fleet: Fleet, victim: str) -> None:
     """With DBOS, the parent of a step's process is the worker."""

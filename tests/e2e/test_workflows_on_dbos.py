@@ -34,6 +34,7 @@ from tests.e2e.test_workflow_engine import put, request_run, run, seen
 from tests.support.definition_host import HostHarness, a_host_harness, has_exited, run_until_second_step
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.night
 STEPS = """
 @workflow("build")
 def build(ctx, params):

@@ -9,6 +9,7 @@ from benchmarks import cost, cost_fleet
 from benchmarks.cost_prices import TYPES, InstanceType, Rental, bill, lower_bound, lowest_hourly_price
 from benchmarks.cost_workloads import HOUR, Job
 
+pytestmark = pytest.mark.night
 COMPUTE = InstanceType("compute", vcpu=4, memory_mib=4000, price_per_hour=1.0)
 MEMORY = InstanceType("memory", vcpu=4, memory_mib=16_000, price_per_hour=2.0)
 

@@ -25,22 +25,28 @@ PROMISED = {
 
 
 @pytest.mark.parametrize("name", CHEAP)
-@pytest.mark.slow
+@pytest.mark.night
 def test_the_simulation_finds_the_defect(name: str) -> None:
     caught, output = verdict(DEFECTS[name], budget=20)
     assert caught, output
 
 
-@pytest.mark.parametrize("defect", DEFECTS.values(), ids=DEFECTS.keys())
-def test_a_listed_defect_applies_cleanly(defect: Defect) -> None:
-    """Each edit matches the source exactly once, and the result is valid Python."""
+def find_problem(defect: Defect) -> str:
+    """Each edit must match the source exactly once, and the result must be valid Python."""
     sources: dict[str, str] = {}
-    for edit in defect.edits:
-        before = sources.get(edit.file) or (ROOT / edit.file).read_text(encoding="utf-8")
-        sources[edit.file] = edited(before, edit)
-    for file, source in sources.items():
-        compile(source, file, "exec")
-    assert defect.profile in PROFILES
+    try:
+        for edit in defect.edits:
+            before = sources.get(edit.file) or (ROOT / edit.file).read_text(encoding="utf-8")
+            sources[edit.file] = edited(before, edit)
+        for file, source in sources.items():
+            compile(source, file, "exec")
+    except (OSError, SyntaxError, ValueError) as error:
+        return str(error)
+    return "" if defect.profile in PROFILES else f"unknown profile {defect.profile}"
+
+
+def test_every_listed_defect_applies_cleanly() -> None:
+    assert {name: problem for name, defect in DEFECTS.items() if (problem := find_problem(defect))} == {}
 
 
 def test_every_required_defect_is_listed_once() -> None:

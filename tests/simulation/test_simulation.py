@@ -28,8 +28,8 @@ print(world.scheduler.digest())
 """
 
 
-def regression_seeds() -> Iterator[tuple[str, int]]:
-    for line in Path(__file__).with_name("seeds").read_text(encoding="utf-8").splitlines():
+def seeds_in(file: str) -> Iterator[tuple[str, int]]:
+    for line in Path(__file__).with_name(file).read_text(encoding="utf-8").splitlines():
         words = line.partition("#")[0].split()
         if words:
             yield words[0], int(words[1])
@@ -39,14 +39,15 @@ def regression_seeds() -> Iterator[tuple[str, int]]:
     ("profile", "seed"),
     [
         *((name, 1 + n) for name in PROFILES for n in range(SEEDS_PER_PROFILE)),
-        *(pytest.param(*regression, marks=pytest.mark.slow) for regression in regression_seeds()),
+        *(pytest.param(*regression, marks=pytest.mark.slow) for regression in seeds_in("seeds")),
+        *(pytest.param(*alarm, marks=pytest.mark.night) for alarm in seeds_in("false_alarms")),
     ],
 )
 def test_invariants_hold(profile: str, seed: int) -> None:
     World(seed, profile).run()
 
 
-@pytest.mark.slow
+@pytest.mark.night
 def test_a_run_does_not_depend_on_the_python_hash_seed() -> None:
     digests = set()
     for hash_seed in ("1", "2"):
@@ -67,7 +68,7 @@ def test_a_run_is_repeatable_within_one_process() -> None:
     assert len(digests) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.night
 def test_the_workload_covers_every_kind_with_a_controller() -> None:
     uncovered = {controller.kind for controller in CONTROLLERS}
     for seed, profile in (

@@ -11,7 +11,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -42,6 +41,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Full
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.forks import Forked, start_python
 from tests.support.waiting import TIMEOUT_SECONDS, gave_up
 
 TOKEN = "a-join-token-of-more-than-16-characters"
@@ -107,7 +107,7 @@ class NotifyingFacts(AgentFacts):
 class AgentProcess:
     """An agent process under test, and its data directory."""
 
-    process: subprocess.Popen[bytes]
+    process: Forked | subprocess.Popen[str]
     data: Path
     output: Path
 
@@ -193,7 +193,7 @@ class World:
         merged = {"node": name, "server": self.socket, "data": str(data), "capacity": 4.0} | settings
         output = self.directory / f"{name}.out"
         before = self.facts.arrivals[name]
-        agent = AgentProcess(await to_thread.run_sync(_run, merged, output, first), data, output)
+        agent = AgentProcess(await to_thread.run_sync(start_agent, merged, output, first), data, output)
         self._agents.append(agent)
         if wait:
             await self._connected(agent, lambda: self.facts.arrivals[name] > before)
@@ -326,10 +326,9 @@ class World:
         return self.directory / node / "jobs" / job.job
 
 
-def _run(settings: dict[str, Any], output: Path, first: str) -> subprocess.Popen[bytes]:
-    argv = [sys.executable, "-c", RUN, json.dumps(settings), first]
-    with output.open("ab") as file:
-        return subprocess.Popen(argv, stdout=file, stderr=file, start_new_session=True)
+def start_agent(settings: dict[str, Any], output: Path, first: str) -> Forked | subprocess.Popen[str]:
+    with output.open("a") as file:
+        return start_python(RUN, json.dumps(settings), first, stdout=file, stderr=file, start_new_session=True)
 
 
 def file_probe(name: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import IO, NamedTuple
 
 from rmctl.agent.jobs.cleanup import stop_all
 from tests.support.cli_runs import CliResult
-from tests.support.forks import Forked, can_fork
+from tests.support.forks import RMCTL, Forked, can_fork, start_python
 
 COMMAND = (sys.executable, "-m", "rmctl")
 SLEEPER = """\
@@ -69,11 +69,9 @@ class Fleet:
             return CliResult(code, out, errors.read())
 
     def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
-        """Fork only under pytest: soak tests and benchmarks must measure processes as users start them."""
         options = {"env": self.environment, "cwd": self.cwd, "stdin": stdin, "stderr": stderr}
-        may_fork = "PYTEST_VERSION" in os.environ and os.environ.get("RMCTL_EXEC") != "1"
-        if self._command is COMMAND and may_fork and can_fork(self.environment):
-            return Forked(args, **options)
+        if self._command is COMMAND and can_fork(self.environment):
+            return start_python(RMCTL, *args, **options)
         return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:

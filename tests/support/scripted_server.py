@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import count
@@ -18,7 +16,8 @@ from grpc import aio
 from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsServicer, add_AgentsServicer_to_server
-from tests.support.agent_world import RUN, TOKEN
+from tests.support.agent_world import TOKEN, start_agent
+from tests.support.forks import Forked
 from tests.support.waiting import TIMEOUT_SECONDS
 
 T = TypeVar("T")
@@ -39,7 +38,7 @@ class ScriptedServer(AgentsServicer):
         self._down: asyncio.Queue[wire.Down] = asyncio.Queue()
         self._changed = asyncio.Condition()
         self._effects = count(1)
-        self.agent: subprocess.Popen[bytes] | None = None
+        self.agent: Forked | subprocess.Popen[str] | None = None
 
     async def Session(self, requests: AsyncIterator[wire.Up], context: Any) -> None:  # noqa: N802 - named by gRPC
         down = self._down = asyncio.Queue()
@@ -100,9 +99,8 @@ class ScriptedServer(AgentsServicer):
     async def start_agent(self, first: str = "") -> wire.Hello:
         """Start the agent, wait until it is ready, and return its latest Hello. `first` is Python setup code."""
         since = len(self.received)
-        argv = [sys.executable, "-c", RUN, json.dumps({"capacity": 4.0} | self._settings), first]
-        with (self.directory / "agent.out").open("ab") as output:
-            self.agent = subprocess.Popen(argv, stdout=output, stderr=output, start_new_session=True)  # noqa: ASYNC220
+        settings = {"capacity": 4.0} | self._settings
+        self.agent = await to_thread.run_sync(start_agent, settings, self.directory / "agent.out", first)
         await self.message("heartbeat", since=since)
         return next(up.hello for up in reversed(self.received) if up.HasField("hello"))
 

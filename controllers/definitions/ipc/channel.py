@@ -16,6 +16,8 @@ from rmctl.resources.canonical_json import Document, canonical
 
 MAX_LINE_BYTES = 8 * 1024 * 1024
 READ_SIZE_BYTES = 65536
+LOCATION_PREFIX = "rmctl: interrupted at "
+"""An interrupted runner prints this prefix, followed by the file and line that it was executing."""
 MASK = "***"
 MIN_SECRET_LENGTH = 6
 PROTOCOL_KEYWORDS = frozenset(

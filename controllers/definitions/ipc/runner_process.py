@@ -14,7 +14,7 @@ import psutil
 import structlog
 
 from rmctl import resources
-from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, mask
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, Channel, ConnectionClosed, mask
 from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.resources.canonical_json import Document
 
@@ -25,8 +25,6 @@ GRACE_SECONDS = 2.0
 SEND_TIMEOUT_SECONDS = 30.0
 """A process that does not read its messages within this timeout is stopped."""
 TAIL_BYTES = 16 * 1024
-LOCATION_PREFIX = "rmctl: interrupted at "
-"""An interrupted runner prints this prefix, followed by the file and line that it was executing."""
 SQL_ERROR_TRAILERS = ("(Background on this error", "[SQL: ", "[parameters: ")
 """Prefixes of the lines that SQLAlchemy appends to an error. They do not describe its cause."""
 

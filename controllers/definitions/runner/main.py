@@ -14,10 +14,9 @@ from pathlib import Path
 from types import FrameType
 
 from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, InvalidDefinition, load, load_workflow
-from rmctl.controllers.definitions.ipc.channel import Channel
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, Channel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
-from rmctl.controllers.definitions.ipc.runner_process import LOCATION_PREFIX
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.effects import CancelTask, EndReconcile

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import shutil
@@ -33,6 +34,7 @@ from rmctl.store.specs import generations, managed_fields
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_spec
 from tests.support.fake_environment import FakeClock
+from tests.support.forks import run_python
 
 ROOT = Path(__file__).resolve().parents[3]
 SECOND = """
@@ -78,8 +80,7 @@ Store.open(Path(sys.argv[1]), Threads(), WATCHES, migrations=Path(sys.argv[2])).
 
 
 def run(code: str, *arguments: Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", code, *map(str, arguments)]
-    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    return run_python(code, *arguments, cwd=ROOT, env=os.environ | environment)
 
 
 @pytest.fixture
@@ -473,7 +474,8 @@ def test_migration_files_are_named_after_their_revisions() -> None:
 def test_a_server_starts_without_importing_libraries_that_it_may_not_need(tmp_path: Path) -> None:
     imported = "sorted({'alembic', 'jinja2', 'ruamel'} & sys.modules.keys())"
     code = f"{OPEN}import rmctl.cli.server.composition\nprint({imported})"
-    assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["[]", "[]"]
+    command = [sys.executable, "-c", code, tmp_path, ROOT / "migrations"]  # a fork would have imported them
+    assert [subprocess.check_output(command, cwd=ROOT, text=True).split()[-1] for _ in range(2)] == ["[]", "[]"]
 
 
 def test_a_new_database_has_the_same_schema_as_a_migrated_one() -> None:
