@@ -28,11 +28,10 @@ from rmctl.controllers.plugins.protocol import (
 from rmctl.placement.plugins.interface import Plugin, PluginRun, read_only_request
 from rmctl.placement.plugins.sandbox import PluginFailed, as_reason, call_sandboxed
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.validation import Invalid
 
 CHILD_ONLY_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
 """Environment variables that the server sets only for this process. Processes that it spawns do not inherit them."""
-from rmctl.resources.validation import Invalid
-
 Mark = Callable[[int], None]
 """Records the running rule's number where the server can read it. 0 means that no rule is running."""
 

@@ -49,7 +49,7 @@ class UpdateRule(UpdatePolicy):
 
     strategy: Literal["backupFirst", "allAtOnce"] = "backupFirst"
     """`backupFirst` updates the backup replica and waits until it is ready before updating the primary; the jobs of an
-    entry with `count` are updated in batches. `allAtOnce` updates all jobs concurrently."""
+    entry with `count` are updated in rollout batches. `allAtOnce` updates all jobs concurrently."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout halts if the updated jobs do not become ready within this time."""
 

@@ -620,7 +620,7 @@ class JobEntry(GivenWork):
     """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
     if one exists."""
     count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_SLOTS)] = 1
-    """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on; at most 64. With `tasks`, it
+    """The number of members per replica, named `web`, `web-2`, `web-3` and so on; at most 64. With `tasks`, it
     is the number of tasks that may run concurrently instead, and defaults to as many as fit."""
     tasks: GivenTasks = None
     """Makes the job an array, which runs its command once per task. A number is short for `{total: N}`."""

@@ -15,7 +15,7 @@ class GangProgress(Frozen):
     size: int
     """The number of members in the current run."""
     queued_at: Instant
-    """When the run began. A gang that has lost its nodes keeps this position in the queue."""
+    """When the run began. A gang that has lost its nodes keeps this position in the backlog."""
     attempt: int = 0
     """The attempt that `stage` refers to."""
     stage: GangStage = "waiting"

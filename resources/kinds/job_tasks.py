@@ -106,7 +106,7 @@ class TaskProgress(Frozen):
     failed: int = 0
     """Tasks that have failed and have no retries left."""
     running: int = 0
-    """Tasks that are assigned to a slot. A slot receives short tasks in batches, and runs them one at a time."""
+    """Tasks that are assigned to a slot. A slot receives short tasks in task batches, and runs them one at a time."""
     pending: int = 0
     """Tasks that are waiting for a slot, including those that will be retried."""
     slots: int = 0

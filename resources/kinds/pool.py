@@ -509,7 +509,7 @@ class PoolStatus(Status):
     waiting_jobs: int = 0
     """The number of jobs that are waiting for a node."""
     queue: PoolQueueStatus | None = None
-    """The state of the queue, if `spec.queue` is set."""
+    """The state of the pool queue, if `spec.queue` is set."""
     tiers: tuple[TierStatus, ...] = ()
     """The state of each tier."""
     spend: Spend | None = None

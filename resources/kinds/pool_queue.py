@@ -31,7 +31,7 @@ class ProjectPolicy(Frozen):
     """A project's weight and limits in a pool."""
 
     weight: Annotated[Int, Field(ge=1, le=1000)] | None = None
-    """The project's relative claim on the pool under `fairShare`. Defaults to the weight of `*`, or 1."""
+    """The project's relative share of the pool under `fairShare`. Defaults to the weight of `*`, or 1."""
     limits: dict[Text, Annotated[Number, Field(ge=0, le=1e12), AfterValidator(_at_most_three_decimals)]] = Field(
         default_factory=dict
     )
@@ -46,7 +46,7 @@ class QueuePolicy(Frozen):
     """How jobs and reservations wait for a pool's capacity."""
 
     backfill: Bool = False
-    """Hold capacity for the first jobs in the queue. Other jobs may use it only if their time limit ends first."""
+    """Hold capacity for the first jobs in the pool queue. Others may use it only if their time limit ends first."""
     fair_share: Bool = False
     """Among jobs of equal priority, start those of the project with the smallest share first."""
     projects: dict[Text, ProjectPolicy] = Field(default_factory=dict)

@@ -21,7 +21,7 @@ class UpdatePolicy(Frozen):
     """The maximum number of jobs per entry, or per node service, that may be unavailable because of updates, reloads
     and moves combined."""
     min_ready_seconds: Annotated[Number, Field(ge=0, le=86_400)] | None = None
-    """How long an updated job must stay ready. The first batch must reach this before the remaining jobs are updated,
+    """How long an updated job must stay ready. The first rollout batch must reach this before the rest are updated,
     and all jobs before the rollout completes. Defaults to 0, or to 30 for a change that is rolled back on failure."""
     canary: Annotated[Int, Field(ge=0, le=10_000)] = 0
     """Pause after updating this many jobs per entry, or per node service, until `rmctl promote`. 0 disables this."""
@@ -59,9 +59,9 @@ class GroupProgress(Frozen):
     version: str
     """A digest of the version that is being rolled out to the group."""
     unchanged: Int = 0
-    """The number of jobs that already had this version. They do not count as canaries or as the first batch."""
+    """The number of jobs that already had this version. They do not count as canaries or in the first rollout batch."""
     proven: bool = False
-    """Whether the first batch has been ready for `minReadySeconds`."""
+    """Whether the first rollout batch has been ready for `minReadySeconds`."""
 
 
 class AwaitedJob(Frozen):
