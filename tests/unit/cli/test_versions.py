@@ -38,16 +38,16 @@ def test_the_commit_comes_from_the_checkout_or_the_build(tmp_path: Path) -> None
 
 
 def test_commits_are_appended_without_changing_existing_columns_and_fields(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET /version", Response({"gitVersion": "v1.32.0+rmctl.0.3.0", "gitCommit": "abc", "gitTreeState": "dirty"}))
+    api.on("GET /version", Response({"gitVersion": "v1.32.0+rmctl.0.9.0", "gitCommit": "abc", "gitTreeState": "dirty"}))
     client, server = map(str.split, rmctl("version").out.splitlines())
     assert client == ["rmctl", VERSION, *(["commit", find_commit()] if find_commit() else [])]
-    assert server == ["server", "0.3.0", api.address, "commit", "abc-dirty"]
+    assert server == ["server", "0.9.0", api.address, "commit", "abc-dirty"]
     versions = json.loads(rmctl("version", "-o", "json").out)
     assert versions.pop("clientCommit", "") == find_commit()
-    assert versions == {"client": VERSION, "server": "0.3.0", "serverCommit": "abc-dirty"}
+    assert versions == {"client": VERSION, "server": "0.9.0", "serverCommit": "abc-dirty"}
 
 
-@pytest.mark.parametrize("server", ["0.1.0", "0.99.0"])
+@pytest.mark.parametrize("server", ["0.1.0", "0.2.0", "0.99.0"])
 def test_a_server_of_another_minor_version_is_accepted(api: FakeApi, rmctl: Rmctl, server: str) -> None:
     api.on("GET pools", Response({"items": []}, headers={"Rmctl-Version": server}))
     assert rmctl("get", "pools").code == 0
