@@ -23,6 +23,10 @@ MACHINE = (
     (re.compile(r'"(machine_id|machineId)":"[^"]*"'), r'"\1":"machine"'),
     (re.compile(r'"bootId":"[^"]*"'), '"bootId":"boot"'),
 )
+FOLLOW_PARENTS = """
+UPDATE credentials SET parent = hashed('token of ' || node)
+WHERE parent IN (SELECT hash FROM credentials WHERE purpose = 'user')
+"""
 
 
 def main(data: Path, target: Path) -> None:
@@ -31,6 +35,8 @@ def main(data: Path, target: Path) -> None:
         store.row_factory = sqlite3.Row
         store.create_function("anonymous", 1, anonymous)
         store.create_function("hashed", 1, hashed)
+        if "parent" in {column["name"] for column in store.execute("PRAGMA table_info(credentials)")}:
+            store.execute(FOLLOW_PARENTS)
         store.executescript("""
             UPDATE node_facts SET boot_id = 'boot', inventory = anonymous(inventory);
             UPDATE resources SET status = anonymous(status);

@@ -6,7 +6,7 @@ set -eu
 data=$(cd "$(dirname "$0")" && pwd -P)
 python=$data/../../.venv/bin/python
 work=$(mktemp -d)
-server='' agents=''
+server='' agents='' mocks=''
 trap clean_up EXIT
 mkdir "$work/release" "$work/project"
 git -C "$data/../.." archive "$release" | tar -x -C "$work/release"
@@ -14,7 +14,8 @@ cd "$work/project"
 
 launch() {
     exec env -i PATH=/usr/bin:/bin HOME="$work" RM_DATA="$work/data" PYTHONPATH="$work/release" \
-        RM_JOIN_TOKEN="${token:-}" "$python" -m rmctl "$@"
+        DOCKER_HOST=none AWS_EC2_METADATA_DISABLED=true \
+        RM_JOIN_TOKEN="${token:-}" RMCTL_TOKEN="${user_token:-}" "$python" -m rmctl "$@"
 }
 
 rmctl() {
@@ -36,20 +37,21 @@ start_agent() {
 
 # Stops the server, and writes its data to tests/data/$1.
 export_data() {
-    jobs=$(running_jobs)
     rmctl server stop
     wait "$server"
     server=''
     "$python" "$data/export_store.py" "$work/data" "$data/$1"
 }
 
-running_jobs() {
-    [ -z "$agents" ] || rmctl get jobs -A -o 'jsonpath={.items[*].status.pid}'
-}
-
 clean_up() {
-    [ -z "$server" ] || jobs=$(running_jobs) || :
     # shellcheck disable=SC2086
-    kill -9 $server $agents ${jobs:-} 2>/dev/null || :
+    kill -9 $server $agents $mocks 2>/dev/null || :
+    # Jobs and an array's tasks outlive their agent.
+    "$python" -c '
+import pathlib, sys
+from rmctl.agent.jobs.cleanup import stop_all
+for agent in pathlib.Path(sys.argv[1]).glob("data/agents/*"):
+    stop_all(agent, grace=0)
+' "$work"
     until rm -rf "$work"; do sleep 0.2; done
 }

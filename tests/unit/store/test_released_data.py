@@ -1,55 +1,66 @@
-"""A schema 0012 data directory from `make_full_store.sh` upgrades without data loss or job restarts."""
+"""The data directories of released versions open without data loss or job restarts.
+
+`make_full_store.sh` writes schema-0012, and `make_batch_store.sh` writes schema-0014.
+"""
 
 from __future__ import annotations
 
+import io
 import json
 import sqlite3
+import tarfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import select
 
+from rmctl.controllers.kinds.job.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
-from rmctl.store import diagnosis, effects, nodes, queue, resources
+from rmctl.store import catalogs, diagnosis, effects, job_usage, nodes, queue, resources, tasks
 from rmctl.store.auth import api_tokens, secrets
 from rmctl.store.capacity import capacity_audit
 from rmctl.store.cluster.postgres.restore import restore
+from rmctl.store.db import tables
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import integrity
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
-from rmctl.store.specs import generations, texts
+from rmctl.store.specs import blobs, generations, texts, undo_guards
 from rmctl.store.store import Store
 from tests.support import postgres
-from tests.support.fake_environment import FakeClock
+from tests.support.fake_environment import FrozenClock
 from tests.support.released_data import forgetting_kinds, unpack
 from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 SITE = Ref("bundle", "site", "default")
+RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13}
+only_0014 = pytest.mark.parametrize("upgraded", ["schema-0014"], indirect=True)
 
 
 class Upgraded:
     """`rows` and `counts` hold the state before the upgrade. The clock is set to the time of the last change."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = unpack("schema-0012", directory)
+    def __init__(self, name: str, directory: Path) -> None:
+        self.name = name
+        self.directory = unpack(name, directory)
         with closing(sqlite3.connect(directory / "state.db")) as database:
             self.rows = database.execute("SELECT kind, project, name, uid, generation, spec FROM resources").fetchall()
-            tables = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
-            self.counts = {name: database.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for name in tables}
-            self.clock = FakeClock(database.execute("SELECT max(at) FROM changes").fetchone()[0])
+            names = [table for (table,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
+            self.counts = {table: database.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in names}
+            self.clock = FrozenClock(database.execute("SELECT max(at) FROM changes").fetchone()[0])
         self.store = Store.open(directory, self.clock, WATCHES, synchronous="OFF")
         self.store.write(rename_shadowing_kinds)
 
     def move_to_postgres(self, directory: Path) -> None:
         """Restore the released database into PostgreSQL, and use that from now on."""
         self.store.close()
-        url, released = postgres.shared().create(), unpack("schema-0012", directory / "released") / "state.db"
+        url, released = postgres.shared().create(), unpack(self.name, directory / "released") / "state.db"
         restore(released, url, directory, by="test", now=self.clock.time)
         self.store = postgres.open_store(url, directory, self.clock)
         self.store.write(rename_shadowing_kinds)
@@ -57,12 +68,22 @@ class Upgraded:
     def reconcile_everything(self) -> None:
         """Reconciles with all agents connected. Effects are recorded, but no driver applies them."""
         manager = Manager(self.store, self.clock, {controller.kind: controller for controller in CONTROLLERS}, [])
+        self.clock.time += RECONNECT_SECONDS  # until then, a new server schedules nothing
         manager.start()
         try:
             self.store.write(_connect_and_enqueue)
             until(lambda: self.store.write(lambda tx: (queue.next_due(tx) or float("inf")) > tx.now))
         finally:
             manager.stop()
+        with self.store.read() as tx:
+            stored = [resource for kind in BUILT_IN for resource in resources.list_all(tx, kind)]
+        failures = [
+            (resource.ref, condition.message)
+            for resource in stored
+            for condition in resource.status.conditions
+            if condition.reason == "ReconcileFailed"
+        ]
+        assert failures == []
 
     def jobs(self) -> dict[Ref, tuple[Any, ...]]:
         """Returns, for each job, everything that a restart or a migration would change."""
@@ -85,9 +106,9 @@ def _connect_and_enqueue(tx: Tx) -> None:
             queue.enqueue(tx, resource.ref)
 
 
-@pytest.fixture
-def upgraded(tmp_path: Path) -> Iterator[Upgraded]:
-    opened = Upgraded(tmp_path / "data")
+@pytest.fixture(params=list(RUNNING_JOBS))
+def upgraded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Upgraded]:
+    opened = Upgraded(request.param, tmp_path / "data")
     with forgetting_kinds():
         yield opened
     opened.store.close()
@@ -134,7 +155,7 @@ def test_no_job_restarts(upgraded: Upgraded, tmp_path: Path) -> None:
     before = upgraded.jobs()
     upgraded.reconcile_everything()
     assert upgraded.jobs() == before
-    assert [phase for _, _, phase, *_ in before.values()].count("running") == 8
+    assert [phase for _, _, phase, *_ in before.values()].count("running") == RUNNING_JOBS[upgraded.name]
 
 
 def test_a_change_after_the_upgrade_restarts_only_its_bundle(upgraded: Upgraded) -> None:
@@ -147,3 +168,70 @@ def test_a_change_after_the_upgrade_restarts_only_its_bundle(upgraded: Upgraded)
     upgraded.store.write(change_proxy)
     upgraded.reconcile_everything()
     assert {ref.name.partition(".")[0] for ref, job in upgraded.jobs().items() if job != before[ref]} == {"site"}
+
+
+def job_in_lab(tx: Tx, bundle: str, entry: str) -> Any:
+    return resources.get(tx, Ref("job", f"{bundle}.primary.{entry}", "lab"))
+
+
+def ready_reason(job: Any) -> str:
+    return next(condition.reason for condition in job.status.conditions if condition.type == "Ready")
+
+
+@only_0014
+def test_token_limits_undo_guards_and_catalogs_are_usable(upgraded: Upgraded) -> None:
+    with upgraded.store.read() as tx:
+        assert api_tokens.find(tx, "token of shopkeeper", "user").projects == {"shop"}
+        links = tx.execute(select(tables.credentials.c.parent).where(tables.credentials.c.purpose == "page"))
+        assert [parent for (parent,) in links] == [queue.hashed("token of shopkeeper")]
+        ((guard_id,),) = tx.execute(select(tables.undo_guards.c.id))
+        outcome = undo_guards.find(tx, guard_id).outcome
+        assert (outcome.state, outcome.culprit) == ("undone", "bundle/guarded")
+        (offer,) = catalogs.find(tx, "cloud", "on-demand").catalog.types
+        assert offer.shape.instance_type == "m5.large"
+
+
+@only_0014
+def test_task_results_uploads_and_usage_are_usable(upgraded: Upgraded) -> None:
+    with upgraded.store.read() as tx:
+        array = job_in_lab(tx, "sweep", "fit")
+        rows = tasks.list_latest(tx, array.uid, limit=10)
+        assert [(row.task, row.attempt, row.state, row.code) for row in rows] == [
+            (0, 1, "completed", 0),
+            (1, 1, "completed", 0),
+            (2, 2, "failed", 1),
+        ]
+        assert tasks.find_output(tx, array.uid, rows[-1]) == b"task 2\n"
+        upload = blobs.find_chunk(tx, blobs.find(tx, "lab", array.spec.files["."].blob), 0)
+        with tarfile.open(fileobj=io.BytesIO(upload)) as archive:
+            assert archive.getnames() == ["fit.sh"]
+        assert job_usage.get_consumption(tx, array.uid).cpu_seconds > 0
+        assert set(job_usage.read_samples(tx)) == {"attic", "box", "shelf"}
+
+
+@only_0014
+def test_batch_work_continues_where_it_was(upgraded: Upgraded) -> None:
+    upgraded.reconcile_everything()
+    with upgraded.store.read() as tx:
+        jobs = [job for job in resources.list_all(tx, "job") if job.ref.project == "lab" or job.spec.bundle == "store"]
+        assert {job.name: ready_reason(job) for job in jobs} == {
+            "pinned.primary.main": "Running",
+            "pipeline.primary.prepare": "Completed",
+            "pipeline.primary.report": "WaitingForJob",
+            "pipeline.primary.train": "Running",
+            "pipeline.primary.train-2": "Running",
+            "queued.primary.run": "Queued",
+            "render.primary.frames": "Running",
+            "slow.primary.main": "Dropped",
+            "store.primary.build": "NoFit",
+            "store.primary.web": "NoFit",
+            "sweep.primary.fit": "Dropped",
+        }
+        assert job_in_lab(tx, "slow", "main").status.last_exit.cause == "timeLimit"
+        assert resources.get(tx, Ref("bundle", "store", "shop")).spec.volumes == ("assets",)
+        array = job_in_lab(tx, "render", "frames")
+        assert [(row.task, row.attempt, row.state) for row in tasks.list_latest(tx, array.uid, limit=10)] == [
+            (0, 1, "completed"),
+            (1, 1, "running"),
+        ]
+        assert [(slot.number, slot.state) for slot in tasks.list_slots(tx, array.uid)] == [(1, "open")]
