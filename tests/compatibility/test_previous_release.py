@@ -1,0 +1,89 @@
+"""The CLI and the agent of the previous release, unpacked from git, work with this server."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rmctl.resources.version import VERSION
+from tests.architecture.test_releases import RELEASES
+from tests.architecture.tree import PACKAGES, ROOT
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
+
+PREVIOUS = [release for release in RELEASES if release.commit and release.version != VERSION][-1]
+BUNDLE = """\
+apiVersion: rmctl/v1
+kind: bundle
+metadata: {name: site}
+spec:
+  jobs:
+    - jobName: web
+      command: [sh, -c, 'cat greeting; echo " $TOKEN"; exec sleep 1000']
+      files: {greeting: hello}
+      secretEnv: {TOKEN: {secret: api, key: token, mask: false}}
+      readiness: {exec: [test, -e, greeting], periodSeconds: 0.2}
+"""
+
+
+@pytest.fixture
+def current() -> Iterator[Fleet]:
+    with a_fleet() as fleet:
+        fleet.nodes.append("box")  # stop its jobs last, whichever agent has them
+        yield fleet
+
+
+@pytest.fixture
+def previous(current: Fleet, tmp_path: Path) -> Iterator[Fleet]:
+    """Runs the previous release on the same data directory."""
+    archive = subprocess.run(["git", "archive", PREVIOUS.commit, *PACKAGES], cwd=ROOT, capture_output=True, check=False)
+    assert archive.returncode == 0, f"this test needs commit {PREVIOUS.commit}: run git fetch --unshallow"
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    fleet = Fleet(current.directory, (sys.executable, "-P", "-m", "rmctl"))
+    fleet.cwd = tmp_path
+    fleet.environment["PYTHONPATH"] = str(tmp_path)
+    fleet.environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compile each module once, not once per command
+    yield fleet
+    fleet.end()
+
+
+def output(fleet: Fleet, *args: str, stdin: str = "") -> str:
+    result = fleet.rmctl(*args, stdin=stdin)
+    assert result.code == 0, result
+    return result.out
+
+
+@pytest.mark.slow
+def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet, previous: Fleet) -> None:
+    """One test, because unpacking and starting the release takes most of its time."""
+    current.server()
+    versions = json.loads(output(previous, "version", "-o", "json"))
+    assert (versions["client"], versions["server"]) == (PREVIOUS.version, VERSION)
+
+    agent = previous.joined("box", output(current, "node", "token", "box").strip(), "--capacity", "4", "--no-gpus")
+    output(current, "secret", "set", "api", "token", stdin="world")
+    assert output(previous, "apply", "-f", "-", "--wait", stdin=BUNDLE).startswith("bundle/site created\n")
+    until(lambda: output(current, "logs", "site/web"), lambda log: log == "hello world\n")
+    assert output(previous, "logs", "site/web") == "hello world\n"
+    assert previous.rmctl("exec", "site/web", "--", "sh", "-c", "exit 9").code == 9
+    assert output(previous, "get", "jobs").splitlines()[1].split()[0] == "job/site/primary/web"
+    assert "box" in output(previous, "describe", "job/site/primary/web")
+
+    output(previous, "run", "--name", "sweep", "--array", "0-1", "--", "sh", "-c", "echo task $RM_TASK_INDEX")
+    assert "task 1" in output(current, "logs", "sweep/run", "--task", "1")
+    assert f"older than the server ({VERSION}): box ({PREVIOUS.version})" in current.rmctl("doctor").out
+
+    instance = ("get", "job/site/primary/web", "-o", "jsonpath={.status.phase} {.status.pid} {.status.instanceId}")
+    before = output(current, *instance)
+    agent.popen.terminate()
+    agent.popen.wait()
+    current.restart_agent("box", "--capacity", "4", "--no-gpus")
+    output(current, "wait", "node/box", f"--for=jsonpath={{.status.agentVersion}}={VERSION}")
+    assert output(current, "exec", "site/web", "--", "cat", "greeting") == "hello"
+    assert output(current, *instance) == before
+    assert output(previous, "delete", "bundle/site") == "bundle/site deleted\n"
