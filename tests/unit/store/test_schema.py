@@ -91,12 +91,17 @@ def newer(tmp_path: Path) -> Path:
     return directory
 
 
-@pytest.fixture
-def data(tmp_path: Path) -> Path:
-    """The data directory of a killed server, with some writes only in the WAL."""
-    directory = tmp_path / "data"
+@pytest.fixture(scope="session")
+def killed_server(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("killed") / "data"
     assert run(FILL, directory).returncode == -9
     return directory
+
+
+@pytest.fixture
+def data(killed_server: Path, tmp_path: Path) -> Path:
+    """The data directory of a killed server, with some writes only in the WAL."""
+    return shutil.copytree(killed_server, tmp_path / "data")
 
 
 def schema(data: Path) -> str:
