@@ -66,6 +66,7 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     assert (versions["client"], versions["server"]) == (PREVIOUS.version, VERSION)
 
     agent = previous.joined("box", output(current, "node", "token", "box").strip(), "--capacity", "4", "--no-gpus")
+    assert agent.line.startswith("rmctl agent ready"), (current.directory / "agent.log").read_text()
     output(current, "secret", "set", "api", "token", stdin="world")
     assert output(previous, "apply", "-f", "-", "--wait", stdin=BUNDLE).startswith("bundle/site created\n")
     until(lambda: output(current, "logs", "site/web"), lambda log: log == "hello world\n")
