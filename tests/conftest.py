@@ -24,6 +24,7 @@ settings.register_profile("rmctl", deadline=None, derandomize=not WHOLE)
 settings.load_profile("rmctl")
 # structlog's default renders every logged exception with rich, which takes up to two seconds.
 structlog.configure([*structlog.get_config()["processors"][:-1], ConsoleRenderer(exception_formatter=plain_traceback)])
+os.environ["OPENBLAS_NUM_THREADS"] = "1"  # its idle threads spin in every process that imports numpy
 os.environ["DOCKER_HOST"] = "none"  # agents use a container engine only if a test has started one for them
 # `--metadata ec2` must never reach the real service. Unless a test starts its own, this port refuses the connection.
 NO_METADATA_SERVICE = socket.socket()
@@ -45,6 +46,7 @@ def pytest_collection() -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()
+    gc.set_threshold(20_000)
     gc.enable()
 
 

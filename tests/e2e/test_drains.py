@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -195,9 +196,9 @@ def test_a_forced_drain_kills_a_job_that_does_not_stop_and_counts_no_restart(fle
     status = read(fleet, "job/ch/primary/j0")["status"]
     assert (status["phase"], status["restarts"]["lastHour"], status["restarts"]["moved"]) == ("pending", 0, 1)
     assert status["lastExit"]["signal"] == signal.SIGKILL
-    assert status["lastExit"]["at"] >= read(fleet, "drain/a")["status"]["endsAt"], (
-        "the job was killed before the deadline"
-    )
+    assert datetime.fromisoformat(status["lastExit"]["at"]) >= datetime.fromisoformat(
+        read(fleet, "drain/a")["status"]["endsAt"]
+    ), "the job was killed before the deadline"
     drained = read(fleet, "drain/a")["status"]["jobs"]
     assert [(job["jobId"], job["status"]) for job in drained] == [("ch/primary/j0", "terminated")]
 

@@ -6,12 +6,12 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.support.forks import RMCTL, can_fork, start_python
+from tests.support.forks import can_fork, start_rmctl
 
 
 def exit_code_seen_by_three_threads() -> int:
     with Path(os.devnull).open("r+") as null:
-        process = start_python(RMCTL, "--version", stderr=null)
+        process = start_rmctl("--version", stderr=null)
     with process.stdout, ThreadPoolExecutor(3) as threads:
         (code,) = set(threads.map(process.wait, [60] * 3))
     return code

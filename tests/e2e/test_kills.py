@@ -6,6 +6,7 @@ import json
 import os
 import signal
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -160,7 +161,7 @@ def test_an_exit_while_the_server_is_down_is_reported_with_its_real_time(stage: 
     started = json.loads(stage.fleet.rmctl("server", "status", "-o", "json").out)["startedAt"]
     result = stage.fleet.rmctl("wait", "job/pair/primary/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
     assert result.code == 0, result.err
-    assert stage.jobs()["pair.primary.side"]["lastExit"]["at"] < started
+    assert datetime.fromisoformat(stage.jobs()["pair.primary.side"]["lastExit"]["at"]) < datetime.fromisoformat(started)
 
 
 ONCE = """
@@ -193,7 +194,7 @@ def test_a_completion_while_the_server_is_down_is_reported_with_its_real_time(st
     assert result.code == 0, result.err
     ended = stage.jobs()["once.primary.work"]
     assert (ended["lastExit"]["code"], ended["restarts"].get("failed", 0), ended["attempt"]) == (0, 0, 1)
-    assert ended["lastExit"]["at"] < started
+    assert datetime.fromisoformat(ended["lastExit"]["at"]) < datetime.fromisoformat(started)
 
 
 def test_every_start_is_recorded_before_it_is_applied(stage: Stage) -> None:
@@ -202,7 +203,11 @@ def test_every_start_is_recorded_before_it_is_applied(stage: Stage) -> None:
     start_times = {status["startedAt"] for status in stage.jobs().values()}
     assert (len(starts), {effect["state"] for effect in starts}) == (4, {"applied"})
     assert max(effect["createdAt"] for effect in starts) <= max(start_times)
-    assert all(effect["createdAt"] <= effect["startedAt"] <= effect["completedAt"] for effect in starts)
+    times = [
+        [datetime.fromisoformat(effect[name]) for name in ("createdAt", "startedAt", "completedAt")]
+        for effect in starts
+    ]
+    assert all(created <= began <= completed for created, began, completed in times)
 
 
 def is_alive(pid: int) -> bool:

@@ -320,7 +320,7 @@ def test_after_faults_stop_the_job_runs_or_reports_why_not(seed: int, events: li
     assert status.phase == "running" or status.phase in final_phases or broken, f"{status.phase}: {ready}"
 
 
-@pytest.mark.slow
+@pytest.mark.night
 def test_random_events_reach_every_state() -> None:
     """Otherwise the properties above could hold vacuously."""
     seen: set[str] = set()

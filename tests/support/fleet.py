@@ -13,7 +13,7 @@ from typing import IO, NamedTuple
 
 from rmctl.agent.jobs.cleanup import stop_all
 from tests.support.cli_runs import CliResult
-from tests.support.forks import RMCTL, Forked, can_fork, start_python
+from tests.support.forks import Forked, can_fork, start_rmctl
 
 COMMAND = (sys.executable, "-m", "rmctl")
 SLEEPER = """\
@@ -71,7 +71,7 @@ class Fleet:
     def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
         options = {"env": self.environment, "cwd": self.cwd, "stdin": stdin, "stderr": stderr}
         if self._command is COMMAND and can_fork(self.environment):
-            return start_python(RMCTL, *args, **options)
+            return start_rmctl(*args, **options)
         return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:

@@ -7,27 +7,38 @@ working directory and standard streams, and can be killed like any other.
 from __future__ import annotations
 
 import atexit
-import io
-import multiprocessing
 import os
+import pickle
+import select
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
+import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cache
-from multiprocessing import connection, forkserver, reduction
 from pathlib import Path
 from typing import IO, Any
 
+from tests.support.fork_server import NUMBER
+from tests.support.preload import CLIENT_COMMANDS
+
+ROOT = Path(__file__).resolve().parents[2]
 RMCTL = "import sys; from rmctl.cli.main import main; sys.argv[0] = 'rmctl'; sys.exit(main())"
 READ_AT_EXEC = ("LD_", "PYTHON", "LANG", "LC_", "TZ", "GRPC_")
 """Prefixes of the variables that the loader, the interpreter or a native library reads only once."""
+ENVIRONMENT = dict(os.environ)
+"""The fork servers' environment, before any test has changed it."""
 
-_context = multiprocessing.get_context("forkserver")
-_polling = threading.Lock()
-"""An exit status can be read only once: a second thread would get 255. Starting a process polls all others."""
+_starting = threading.Lock()
+
+
+def start_rmctl(*args: str, **options: Any) -> Forked | subprocess.Popen[str]:
+    is_client = bool(args) and args[0] in CLIENT_COMMANDS
+    return start_python(RMCTL, *args, preload="client" if is_client else "everything", **options)
 
 
 def start_python(
@@ -39,13 +50,14 @@ def start_python(
     stdout: IO[str] | None = None,
     stderr: IO[str],
     start_new_session: bool = False,
+    preload: str = "everything",
 ) -> Forked | subprocess.Popen[str]:
     """Start `python -c CODE ARGS`, by forking if possible. By default, stdin is empty and stdout is a text pipe."""
     argv = [sys.executable, "-c", code, *map(str, args)]
     with Path(os.devnull).open() as null:
         options = {"env": env, "cwd": cwd, "stdin": stdin or null, "stderr": stderr}
         if can_fork(env):
-            return Forked(argv, stdout=stdout, start_new_session=start_new_session, **options)
+            return Forked(argv, preload, stdout=stdout, start_new_session=start_new_session, **options)
         return subprocess.Popen(
             argv, stdout=stdout or subprocess.PIPE, text=True, start_new_session=start_new_session, **options
         )
@@ -71,18 +83,24 @@ def can_fork(environment: Mapping[str, str]) -> bool:
     Only tests fork: soak tests and benchmarks must measure processes as users start them.
     """
     is_allowed = "PYTEST_VERSION" in os.environ and os.environ.get("RMCTL_EXEC") != "1"
-    return is_allowed and _read_at_exec(environment) == _fork_server()
-
-
-@cache
-def _fork_server() -> dict[str, str]:
-    _context.set_forkserver_preload(["tests.support.preload"])
-    forkserver.ensure_running()
-    return _read_at_exec(os.environ)
+    return is_allowed and _read_at_exec(environment) == _read_at_exec(ENVIRONMENT)
 
 
 def _read_at_exec(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith(READ_AT_EXEC)}
+
+
+@cache
+def _fork_server(preload: str) -> socket.socket:
+    control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        command = [sys.executable, "-m", "tests.support.fork_server", str(theirs.fileno()), preload]
+        server = subprocess.Popen(
+            command, cwd=ROOT, env=ENVIRONMENT, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
+        )
+    atexit.register(server.wait)
+    atexit.register(control.close)
+    return control
 
 
 class Forked:
@@ -91,6 +109,7 @@ class Forked:
     def __init__(
         self,
         args: Sequence[str],
+        preload: str,
         *,
         env: Mapping[str, str],
         cwd: Path | None,
@@ -99,38 +118,39 @@ class Forked:
         stderr: IO[str],
         start_new_session: bool,
     ) -> None:
-        reader, writer = os.pipe() if stdout is None else (None, os.dup(stdout.fileno()))
-        streams = [_Descriptor(fd) for fd in (stdin.fileno(), writer, stderr.fileno())]
         self.args = args
-        arguments = (args[2], args[3:], dict(env), cwd or Path.cwd(), streams, start_new_session)
-        self._process = _context.Process(target=_run, args=arguments)
-        with _polling:
-            self._process.start()
-        os.close(writer)
-        self.pid: int = self._process.pid
+        self._exit_code: int | None = None
+        self._polling = threading.Lock()
+        reader, writer = os.pipe() if stdout is None else (None, os.dup(stdout.fileno()))
         self.stdout = None if reader is None else os.fdopen(reader)
+        self._status, status_writer = os.pipe()
+        weakref.finalize(self, os.close, self._status)
+        request = pickle.dumps((args[2], args[3:], dict(env), str(cwd or Path.cwd()), start_new_session))
+        with _starting:
+            socket.send_fds(_fork_server(preload), [request], [stdin.fileno(), writer, stderr.fileno(), status_writer])
+        os.close(writer)
+        os.close(status_writer)
+        self.pid = self._read_number()
 
     @property
     def returncode(self) -> int | None:
-        with _polling:
-            return self._process.exitcode
+        with self._polling:
+            if self._exit_code is None and self._has_exited(0):
+                self._exit_code = self._read_number()
+            return self._exit_code
 
     def poll(self) -> int | None:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        if self.returncode is None:
-            connection.wait([self._process.sentinel], timeout)
-        if self.returncode is None:
+        if not self._has_exited(timeout):
             raise subprocess.TimeoutExpired(self.args, timeout)
         return self.returncode
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            try:
+            with suppress(ProcessLookupError):  # the fork server has reaped it, and is about to report that
                 os.kill(self.pid, number)
-            except ProcessLookupError:  # the fork server has reaped it, and is about to report that
-                pass
 
     def terminate(self) -> None:
         self.send_signal(signal.SIGTERM)
@@ -138,40 +158,11 @@ class Forked:
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
+    def _has_exited(self, timeout: float | None) -> bool:
+        """The pipe stays readable once the fork server has closed it, so any number of threads can wait."""
+        poller = select.poll()
+        poller.register(self._status)
+        return bool(poller.poll(None if timeout is None else timeout * 1000))
 
-class _Descriptor(int):
-    """Pickles as a duplicate in the forked process."""
-
-    def __reduce__(self):
-        return _detach, (reduction.DupFd(int(self)),)
-
-
-def _detach(duplicate) -> int:
-    return duplicate.detach()
-
-
-def _run(
-    code: str, args: Sequence[str], environment: dict[str, str], cwd: Path, streams: list[int], new_session: bool
-) -> None:
-    if new_session:
-        os.setsid()
-    sys.stdin.close()
-    for target, descriptor in enumerate(streams):
-        os.dup2(descriptor, target)
-        os.close(descriptor)
-    sys.stdin = _text_stream(0, "r")
-    sys.stdout = _text_stream(1, "w")
-    sys.stderr = _text_stream(2, "w", errors="backslashreplace", buffering=1)
-    os.environ.clear()
-    os.environ.update(environment)
-    os.chdir(cwd)
-    sys.argv = ["-c", *args]
-    try:
-        exec(code, {"__name__": "__main__"})  # noqa: S102 - the test's own program
-    finally:  # multiprocessing exits with os._exit
-        threading._shutdown()
-        atexit._run_exitfuncs()
-
-
-def _text_stream(descriptor: int, mode: str, **options) -> io.TextIOWrapper:
-    return open(descriptor, mode, closefd=False, **options)
+    def _read_number(self) -> int:
+        return NUMBER.unpack(os.read(self._status, NUMBER.size))[0]

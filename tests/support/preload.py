@@ -1,27 +1,41 @@
-"""Imports the modules that the fork server in `forks` preloads."""
+"""What each fork server prepares once, so that its children do not."""
 
 from __future__ import annotations
 
-import gc
 import pkgutil
 from importlib import import_module
 
-import rmctl.cli.commands
-
+CLIENT_COMMANDS = frozenset(
+    "apply cordon delete describe drain events get label logs migrate node patch plan restart uncordon wait why".split()
+)
+"""The frequent commands that need nothing beyond `client`."""
+CLIENT_MODULES = ("rmctl.cli.equivalents", "rmctl.cli.main", "rmctl.cli.output.jsonpath", "ruamel.yaml", "typer.main")
 MODULES = (
     "alembic.command",
     "alembic.config",
+    "anyio._backends._asyncio",
+    "anyio.to_thread",
     "rmctl.agent.main",
     "rmctl.api.agents.service",
     "rmctl.api.certificate_authority",
     "rmctl.api.http.app",
-    "rmctl.cli.main",
     "rmctl.cli.server.composition",
+    "rmctl.cli.server.logging",
     "rmctl.cli.server.main",
-    "tests.support.forks",
-    *(module.name for module in pkgutil.walk_packages(rmctl.cli.commands.__path__, "rmctl.cli.commands.")),
 )
 
-for name in MODULES:
-    import_module(name)
-gc.freeze()  # a collection would copy every page into the child
+
+def client() -> None:
+    """Forking takes time in proportion to the process's size, so clients have a small fork server of their own."""
+    commands = import_module("rmctl.cli.commands")
+    for name in (*CLIENT_MODULES, *(m.name for m in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}."))):
+        import_module(name)
+
+
+def everything() -> None:
+    client()
+    for name in MODULES:
+        import_module(name)
+    compile_path = import_module("starlette.routing").compile_path
+    for path in import_module("rmctl.api.http.roles").PERMISSIONS:  # fills the cache of regular expressions
+        compile_path(path)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -20,6 +18,7 @@ from rmctl.store.maintenance import backups, restore
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.forks import RMCTL, run_python
 
 CHANNEL = Ref("bundle", "ch-1", "default")
 
@@ -64,8 +63,7 @@ def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
 
 
 def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(corrupt_database: Path) -> None:
-    command = [sys.executable, "-m", "rmctl", "server", "--data", str(corrupt_database)]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    result = run_python(RMCTL, "server", "--data", corrupt_database)
     message = "rmctl: error: pool/local: stored row does not match its checksum; run rmctl doctor --data"
     assert result.returncode == 5
     assert result.stderr.splitlines()[-1].startswith(message)
@@ -73,16 +71,15 @@ def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(corrupt_database: 
 
 def test_failure_to_create_the_data_directory_reports_its_path(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    command = [sys.executable, "-m", "rmctl", "server", "--data", str(tmp_path / "file")]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    result = run_python(RMCTL, "server", "--data", tmp_path / "file")
     assert result.returncode == 5
     assert result.stderr.splitlines()[-1] == f"rmctl: error: {tmp_path}/file: file exists"
 
 
 def test_an_unwritable_database_is_reported_with_its_path(tmp_path: Path) -> None:
     Store.open(tmp_path, FakeClock(), WATCHES).close()
-    limited = ["prlimit", f"--fsize={40 * 1024}", sys.executable, "-m", "rmctl", "server", "--data", str(tmp_path)]
-    result = subprocess.run(limited, capture_output=True, text=True, check=False)
+    limit = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (40 * 1024,) * 2)"
+    result = run_python(f"{limit}; {RMCTL}", "server", "--data", tmp_path)
     assert result.returncode == 5
     assert result.stderr.splitlines()[-1] == f"rmctl: error: {tmp_path}/state.db: disk I/O error"
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import subprocess
-import sys
 from dataclasses import replace
 from fractions import Fraction
 from itertools import product
@@ -32,6 +30,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.forks import run_python
 from tests.support.ledger_totals import node_capacity
 from tests.support.stores import bypass_writer, only_sqlite
 
@@ -290,9 +289,7 @@ store.write(dies)
 @pytest.mark.req("P25")
 def test_a_killed_write_leaves_neither_a_cordon_nor_a_block(tmp_path: Path) -> None:
     root = Path(__file__).parents[3]
-    result = subprocess.run(
-        [sys.executable, "-c", KILLED_WRITE_SCRIPT, str(tmp_path)], cwd=root, check=False, capture_output=True
-    )
+    result = run_python(KILLED_WRITE_SCRIPT, tmp_path, cwd=root)
     assert result.returncode == -9, result.stderr
     with contextlib.closing(Store.open(tmp_path, FakeClock(), WATCHES)) as store, store.read() as tx:
         node = resources.get(tx, Ref("node", "n"))

@@ -1,0 +1,51 @@
+"""The night run's time limit, table and exit code, and the deadline of `until`."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests import defects, mutants, night
+from tests.night import Suite
+from tests.support.definition_host import has_exited
+from tests.support.waiting import until
+
+HANG = "import subprocess; child = subprocess.Popen(['sleep', '1000']); print(child.pid); child.wait()"
+
+
+def test_the_suites_fit_in_the_time_limit():
+    assert sum(suite.minutes for suite in night.suites(day=0, seed=0)) < night.MAX_MINUTES
+
+
+@pytest.mark.parametrize(
+    ("name", "listed", "nights"),
+    [
+        ("defects", defects.listed, night.NIGHTS_PER_DEFECT_CYCLE),
+        ("mutants", mutants.listed, night.NIGHTS_PER_MUTANT_CYCLE),
+    ],
+)
+def test_consecutive_nights_cover_the_whole_list(name, listed, nights):
+    suites = (suite for day in range(1000, 1000 + nights) for suite in night.suites(day, 0) if suite.name == name)
+    assert sorted(entry for suite in suites for entry in suite.arguments[1:]) == sorted(e.name for e in listed())
+
+
+def test_a_failed_suite_fails_the_run_but_does_not_stop_it(tmp_path, capsys):
+    suites = [Suite("bad", 5, ("json.tool", "missing")), Suite("good", 5, ("platform",))]
+    assert night.report(night.run_all(suites, tmp_path)) == 1
+    rows = re.findall(r"^(\w+) +(\w+)", capsys.readouterr().out, re.MULTILINE)
+    assert rows == [("SUITE", "RESULT"), ("bad", "FAILED"), ("good", "ok"), ("all", "FAILED")]
+    assert night.report(night.run_all(suites[1:], tmp_path)) == 0
+
+
+@pytest.mark.night
+def test_a_suite_that_runs_out_of_time_is_stopped_with_its_children(tmp_path):
+    (tmp_path / "hang.py").write_text(HANG)
+    suite = Suite("hang", 0.05, ("hang",), {"PYTHONPATH": str(tmp_path)})
+    (result,) = night.run_all([suite], tmp_path)
+    assert (result.outcome, has_exited(int(result.last_line))) == ("TIMED OUT", True)
+
+
+def test_until_gives_up_and_shows_the_last_value():
+    with pytest.raises(AssertionError, match=r"gave up waiting after 0 s; the last value was:\n\{'phase': 'pending'\}"):
+        until(lambda: {"phase": "pending"}, lambda status: status["phase"] == "running", timeout=0)
