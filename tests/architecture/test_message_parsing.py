@@ -28,7 +28,7 @@ EXCEPTIONS = {
     "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/resources/agent_log_reader.py: read": "this detail is a document",
-    "api/http/presenters/base.py: sentence": "chooses the final punctuation",
+    "api/http/presenters/base.py: headline": "chooses the final punctuation",
     "agent/containers/runner.py: redacted": "removes secret values from an engine's error",
     "cli/reporting.py: restore_keys": "renames a job, regardless of the surrounding text",
     "cli/typer_app.py: _usage": "Typer's errors carry only a message",

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 import pytest
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
+from rmctl.controllers.planning.preview import Explanation
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Broken, BundleStatus
@@ -25,21 +25,10 @@ JOB = Ref("job", "ch-1.primary.web", "default")
 JOBS = "namespaces/default/jobs"
 
 
-@dataclass(frozen=True)
-class Explained:
-    """A stub for the placer's explanation."""
-
-    sentence: str
-    nodes: tuple[tuple[str, str], ...]
-    would_fit: tuple[str, ...]
-    command: str | None
-    position: str = ""
-
-
 def explain(_tx, _job):
     refusal = "has 0 vCPU free, 1 needed"
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
-    return Explained(f"no node fits: 1 node {refusal}", (("n", refusal),), (Suggestion("more", join),), join)
+    return Explanation(f"no node fits: 1 node {refusal}", (("n", refusal),), (Suggestion("more", join),), join)
 
 
 @pytest.fixture

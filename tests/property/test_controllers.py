@@ -21,6 +21,7 @@ from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.controllers_bundle import BundleStage
 from tests.support.decisions import blocks_of
+from tests.support.sampling import share
 
 NOW = 1_000_000.0
 READY = {
@@ -39,7 +40,7 @@ changes = st.sampled_from(
 )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share(200), deadline=None)
 @given(moves=moves, change=changes, strategy=st.sampled_from(["backupFirst", "allAtOnce"]))
 @pytest.mark.slow
 def test_a_bundle_stops_writing_once_its_jobs_converge(
@@ -66,7 +67,7 @@ def test_a_bundle_stops_writing_once_its_jobs_converge(
         assert all(job.spec.placing_stopped for job in stage.jobs.values() if not job.deleting)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=share(100), deadline=None)
 @given(moves=moves)
 def test_a_backup_first_rollout_never_updates_a_serving_primary_before_its_backup_is_ready(
     moves: list[tuple[str, int, bool]],
@@ -99,7 +100,7 @@ def blocks_after(blocks: tuple[NoSchedule, ...], decision: Decision, now: float)
     return tuple(rows.values())
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share(200), deadline=None)
 @given(beats=beats, silent=st.integers(0, 3), restart=st.integers(0, 12))
 def test_a_node_is_lost_only_after_the_timeout_and_never_during_a_mass_outage(
     beats: list[tuple[float, bool, bool]], silent: int, restart: int

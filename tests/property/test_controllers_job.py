@@ -297,7 +297,7 @@ def test_invariants_hold_and_the_job_converges_after_any_events(
         assert world.allocations == {}
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=share(150), deadline=None)
 @given(seed=st.integers(0, 2**32), events=event_sequences)
 @pytest.mark.slow
 def test_after_faults_stop_the_job_runs_or_reports_why_not(seed: int, events: list[Callable[[World], None]]) -> None:

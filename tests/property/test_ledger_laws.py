@@ -23,6 +23,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.sampling import share
 
 NODES = ("n1", "n2")
 IDS = tuple(f"a{n}" for n in range(6))
@@ -97,7 +98,7 @@ def request_at(now: float) -> Request:
 
 
 @pytest.mark.req("P130", "P119")
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=share(60), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32))
 def test_the_view_and_the_totals_match_the_ledger(store: Store, seed: int) -> None:
     draw = Random(seed)

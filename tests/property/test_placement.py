@@ -15,7 +15,7 @@ from rmctl.placement.reservations import reserved_shares
 from tests.support.placement_brute import reference_place
 from tests.support.placement_random import Source, World, sources
 
-thorough = settings(max_examples=1500, deadline=None)
+thorough = settings(max_examples=share(1500), deadline=None)
 
 
 def plain(result):
@@ -109,7 +109,7 @@ def test_an_unschedulable_plan_has_one_rejection_per_node(source):
 
 
 @pytest.mark.req("F153")
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=share(500), deadline=None)
 @given(sources)
 def test_the_trace_agrees_with_the_plan_on_every_node(source):
     world, request_ = source.world(), source.request()
@@ -132,7 +132,7 @@ def test_a_summary_round_trips_through_a_dict(source):
     assert Summary.from_dict(short.to_dict()) == short
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=share(300), deadline=None)
 @given(sources)
 def test_would_fit_suggests_at_most_five_changes_and_none_if_the_request_fits(source):
     world, request_ = source.world(), source.request()

@@ -70,7 +70,7 @@ def test_a_seeded_random_choice_picks_the_same_node(source):
         assert place(request_, fleet, policy, seed=seed).outcome == plan(request_, fleet, policy, seed=seed).outcome
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=share(200), deadline=None)
 @given(sources)
 @pytest.mark.slow
 def test_the_index_stays_exact_under_cache_eviction(source):

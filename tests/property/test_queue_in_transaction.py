@@ -17,6 +17,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import claim_ready
+from tests.support.sampling import share
 
 HEAD_START_SECONDS = {"interruption": 120.0, "drain": 60.0, "pool": 0.0}
 DELAY_SECONDS = 8.0
@@ -144,7 +145,7 @@ def store(clock, tmp_path_factory):
 
 
 @pytest.mark.req("T16", "T21", "T27")
-@settings(max_examples=200)
+@settings(max_examples=share(200))
 @given(transactions=st.lists(st.lists(steps, min_size=1, max_size=8), min_size=1, max_size=5))
 @example(
     transactions=[[Enqueue(DRAIN), Reconcile("settle"), Enqueue(POOL), Tick(10), Enqueue(DRAIN), Reconcile("settle")]]

@@ -45,7 +45,7 @@ OPERATIONS = {
     "restart": 0.7,
     "cordon": 0.7,
     "template": 0.5,
-    "give up": 0.2,
+    "abandon": 0.2,
     "again": 1.5,
 }
 """Relative weights of the client's operations. `again` modifies the most recent bundle again."""

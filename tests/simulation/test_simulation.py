@@ -18,6 +18,7 @@ from tests.support.sampling import share
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_PROFILE = share(3)
+QUICK_PROFILES = ("all", "clouds", "compose", "drains", "mixed", "moves")
 DIGEST = """
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
@@ -38,7 +39,11 @@ def seeds_in(file: str) -> Iterator[tuple[str, int]]:
 @pytest.mark.parametrize(
     ("profile", "seed"),
     [
-        *((name, 1 + n) for name in PROFILES for n in range(SEEDS_PER_PROFILE)),
+        *(
+            pytest.param(name, 1 + n, marks=() if name in QUICK_PROFILES else pytest.mark.slow)
+            for name in PROFILES
+            for n in range(SEEDS_PER_PROFILE)
+        ),
         *(pytest.param(*regression, marks=pytest.mark.slow) for regression in seeds_in("seeds")),
         *(pytest.param(*alarm, marks=pytest.mark.night) for alarm in seeds_in("false_alarms")),
     ],
