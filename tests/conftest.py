@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import structlog
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 from structlog.dev import ConsoleRenderer, plain_traceback
 
 from rmctl.resources import registry
@@ -22,6 +23,9 @@ from tests.support.sampling import WHOLE
 pytest_plugins = ["tests.support.selection", "tests.support.timings"]
 settings.register_profile("rmctl", deadline=None, derandomize=not WHOLE)
 settings.load_profile("rmctl")
+if not WHOLE:
+    # Hypothesis draws constants from all imported source files, so any commit could change a test's examples.
+    pytest.MonkeyPatch().setattr(providers, "_get_local_constants", lambda: providers._local_constants)
 # structlog's default renders every logged exception with rich, which takes up to two seconds.
 structlog.configure([*structlog.get_config()["processors"][:-1], ConsoleRenderer(exception_formatter=plain_traceback)])
 os.environ["OPENBLAS_NUM_THREADS"] = "1"  # its idle threads spin in every process that imports numpy

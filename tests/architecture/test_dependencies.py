@@ -48,6 +48,7 @@ def imported() -> dict[str, str]:
     return {name: importer for name, importer in importers.items() if name not in known}
 
 
+@pytest.mark.slow
 def test_every_import_of_the_product_is_declared() -> None:
     """Either as a core dependency or in an extra, because a transitive dependency can disappear without notice."""
     declaration = project()["project"]
@@ -61,6 +62,7 @@ def test_every_import_of_the_product_is_declared() -> None:
     assert undeclared == {}
 
 
+@pytest.mark.slow
 def test_every_declared_dependency_is_imported() -> None:
     """An unused dependency slows down every installation and confuses readers."""
     declared = names(project()["project"]["dependencies"]).union(

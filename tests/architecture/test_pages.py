@@ -55,6 +55,7 @@ def test_every_page_is_in_a_table_of_contents() -> None:
     assert set(ROOT.glob("docs/**/*.md")) - listed - {contents[0]} == set()
 
 
+@pytest.mark.slow
 def test_documented_events_match_the_source() -> None:
     """If an event type is not a literal in the `Event` call, only the docs-to-source direction is checked."""
     recorded, texts = set(), set()

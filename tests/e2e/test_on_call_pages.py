@@ -97,6 +97,7 @@ def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
     assert page.console_errors == []
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("size", [PHONE, TABLET, WIDE], ids=["phone", "tablet", "wide"])
 def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page, size):
     """axe-core passes in both themes, and hostile strings stay inside their containers. A theme only sets colors."""

@@ -288,6 +288,7 @@ def play(seed: int, events: list[Callable[[World], None]]) -> World:
 @pytest.mark.req("F135", "F136", "F148")
 @settings(max_examples=share(250), deadline=None)
 @given(seed=st.integers(0, 2**32), events=event_sequences)
+@pytest.mark.slow
 def test_invariants_hold_and_the_job_converges_after_any_events(
     seed: int, events: list[Callable[[World], None]]
 ) -> None:

@@ -40,6 +40,8 @@ from tests.support.queue_keys import commit_decision
 from tests.support.sampling import share
 from tests.support.stores import bypass_writer
 
+pytestmark = pytest.mark.slow
+
 CLOCK = FakeClock()
 ENGINE = open_engine(None)
 prepare(ENGINE, CLOCK)

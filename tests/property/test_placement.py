@@ -14,6 +14,7 @@ from rmctl.placement.filters import FILTERS
 from rmctl.placement.reservations import reserved_shares
 from tests.support.placement_brute import reference_place
 from tests.support.placement_random import Source, World, sources
+from tests.support.sampling import share
 
 thorough = settings(max_examples=share(1500), deadline=None)
 

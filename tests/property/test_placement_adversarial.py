@@ -48,6 +48,7 @@ def test_index_plan_and_reference_agree_on_adversarial_fleets(source):
 
 @settings(max_examples=share(300), deadline=None)
 @given(adversaries)
+@pytest.mark.slow
 def test_the_booking_calendar_stays_exact_under_cache_eviction(source):
     """Tiny cache limits force immediate eviction."""
     with patch.multiple(bookings, MAX_VERDICTS=8, MAX_CLAIMS=3, INITIAL_ARRAY_SIZE=1, EXTRA_CACHED_AMOUNTS=-40):

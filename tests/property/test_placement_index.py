@@ -116,6 +116,7 @@ VARIED = (
 
 @settings(max_examples=share(500), deadline=None)
 @given(sources)
+@pytest.mark.slow
 def test_a_cached_result_is_not_reused_for_a_different_request(source):
     """Varies one request field at a time against an unchanged view."""
     world, original = source.world(), source.request()

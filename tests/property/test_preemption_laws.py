@@ -19,6 +19,8 @@ from rmctl.store.notifications import Released, ResourceDeleted, ResourceWritten
 from tests.support.reservation_world import ReservationWorld
 from tests.support.sampling import share
 
+pytestmark = pytest.mark.slow
+
 NAMES = tuple(f"r{number}" for number in range(6))
 NODES = {"a": 2, "b": 2, "c": 4}
 SEEDS = share(45)

@@ -82,6 +82,7 @@ def test_every_built_in_kind_is_covered() -> None:
     owner=st.booleans(),
     message=strings,
 )
+@pytest.mark.slow
 def test_a_row_serializes_like_its_resource(store, kind, labels, annotations, finalizers, status, owner, message):
     kind_info = registry.stored_kind(kind)
     ref = Ref(kind, f"b-{next(numbers)}.primary.a", "default" if kind_info.namespaced else "")

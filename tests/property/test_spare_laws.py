@@ -12,6 +12,8 @@ from tests.support.decisions import drains_of, machines_of, spares_of
 from tests.support.sampling import share
 from tests.support.spare_stage import SpareStage
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(share(300))
 STEPS = 60
 QUIET_SECONDS = 600.0

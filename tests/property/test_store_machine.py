@@ -32,6 +32,8 @@ from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import backoff
 from tests.support.sampling import share
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 CLOCK = FakeClock()
 STORES: list[Store] = []

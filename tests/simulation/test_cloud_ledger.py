@@ -21,6 +21,8 @@ from tests.simulation.stories import write
 from tests.simulation.world import World
 from tests.support.sampling import WHOLE
 
+pytestmark = pytest.mark.slow
+
 LAUNCHES = 1000 if WHOLE else 100
 BATCH_SIZE = 20
 KILLS = 3

@@ -28,6 +28,8 @@ from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler, SimTask
 from tests.support.builders import a_pool
 
+pytestmark = pytest.mark.slow
+
 READY = PoolStatus(conditions=(condition("Ready", True, "HasCapacity", "is well"),))
 RECONCILE_SECONDS = 0.05
 LIMIT = 2_000_000

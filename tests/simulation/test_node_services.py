@@ -19,6 +19,8 @@ from tests.simulation.world import World
 from tests.support.builders import a_job_entry
 from tests.support.sampling import share
 
+pytestmark = pytest.mark.slow
+
 SERVICE = Ref("node-service", "ship")
 STEPS = 12
 

@@ -64,6 +64,7 @@ def test_a_run_does_not_depend_on_the_python_hash_seed() -> None:
     assert len(digests) == 1
 
 
+@pytest.mark.slow
 def test_a_run_is_repeatable_within_one_process() -> None:
     digests = set()
     for _ in range(2):
@@ -91,6 +92,7 @@ def test_the_workload_covers_every_kind_with_a_controller() -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + SEEDS_PER_PROFILE))
+@pytest.mark.slow
 def test_invariants_hold_when_only_offers_replan_pending_jobs(monkeypatch, seed: int) -> None:
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
     World(seed, "crowded").run()

@@ -68,6 +68,7 @@ def test_a_run_that_fails_is_reported(clone: Path) -> None:
         ]
 
 
+@pytest.mark.slow
 def test_a_server_runs_the_workflow(workplace: Workplace, clone: Path) -> None:
     sha = git("-C", clone, "rev-parse", "HEAD")
     workplace.start("rmctl", "server")

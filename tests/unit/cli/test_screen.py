@@ -29,6 +29,7 @@ MARKUP = "[red]not a colour[/red] :smile: [link=x]y[/]"
         ("wait pool/local -o json", {}, False),
     ],
 )
+@pytest.mark.slow
 def test_rich_is_used_only_for_human_readable_output_on_a_colour_terminal(
     api: FakeApi, args: str, environment: dict[str, str], drawn: bool
 ) -> None:

@@ -28,6 +28,8 @@ from tests.support.builders import a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import ref_of
 
+pytestmark = pytest.mark.slow
+
 WHOLE_NODE = {"pool": "local", "amounts": {"vcpuMilli": 2000}}
 
 

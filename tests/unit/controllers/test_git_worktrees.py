@@ -21,6 +21,8 @@ from rmctl.controllers.providers.git_worktrees import (
 from rmctl.resources.records.effect import Absent, Applied, Rejected
 from tests.support.git_site import PAGE, Site, git
 
+pytestmark = pytest.mark.slow
+
 REF = "refs/pull/12/head"
 WRAPPER = """#!/bin/sh
 for word in "$@"; do printf '%s\\n' "$word" >> '{log}'; done

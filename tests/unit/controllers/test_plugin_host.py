@@ -31,6 +31,8 @@ from tests.support.definition_host import has_exited
 from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
+pytestmark = pytest.mark.slow
+
 LONG_TIMEOUTS = PluginLimits(response_seconds=60, load_seconds=60, reload_seconds=60)
 SHORT_TIMEOUT = replace(LONG_TIMEOUTS, response_seconds=1)
 """A short timeout, for rules that hang."""
@@ -129,7 +131,6 @@ p = Plugin(
     ["time.sleep(1e6)", "sum(range(10**12))", "re.match('(a+)+$', 'a' * 60 + 'b')", "exec('while True: pass')"],
     ids=["sleep", "sum", "regex", "loop"],
 )
-@pytest.mark.slow
 def test_hung_rule_rejects_only_its_own_nodes(make_harness, body):
     """Earlier rules still give their own results, and so do the others once the child is restarted."""
     harness = make_harness(

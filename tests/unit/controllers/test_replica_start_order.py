@@ -14,6 +14,8 @@ from tests.support.builders import a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import ElasticFleet, elastic_fleet
 
+pytestmark = pytest.mark.slow
+
 CACHE, API, WEB = (f"job/shop/primary/{name}" for name in ("cache", "api", "web"))
 WAITING = "is waiting for shop/primary/cache to be ready"
 

@@ -15,6 +15,8 @@ from rmctl.testing import Invalid, Trial
 from tests.support.fake_forge import KEY, SPEC, InMemoryForge, a_trial
 from tests.support.git_site import PAGE, Site, git
 
+pytestmark = pytest.mark.slow
+
 FINALIZER = "pull-request/worktree"
 
 

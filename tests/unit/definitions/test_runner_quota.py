@@ -17,6 +17,8 @@ from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 from rmctl.testing import Clock, Trial
 
+pytestmark = pytest.mark.slow
+
 WORKERS = 4
 
 

@@ -41,6 +41,7 @@ def times_of(cron: str, zone: str, start: int, end: int) -> list[int]:
 @pytest.mark.parametrize(
     ("zone", "change"), [(zone, change) for zone, both in DST_TRANSITIONS.items() for change in both]
 )
+@pytest.mark.slow
 def test_the_next_run_time_matches_a_brute_force_search_around_a_dst_transition(
     zone: str, change: str, cron: str
 ) -> None:

@@ -108,6 +108,7 @@ def test_a_file_may_have_several_documents_and_a_request_has_one(tmp_path: Path,
 
 @pytest.mark.req("B9")
 @pytest.mark.parametrize("text", ['{{"{key}": [{items}', "? {key}\n: [{items}"])
+@pytest.mark.slow
 def test_a_long_key_does_not_inflate_memory_use(text: str) -> None:
     """If each item stored its full path, 30 KB of input would use 100 MB."""
     body = text.format(key="k" * 10_000, items="1," * 10_000).encode()

@@ -79,6 +79,7 @@ def pool(tmp_path, monkeypatch):
         yield full_pool
 
 
+@pytest.mark.slow
 def test_a_large_backlog_starts_in_strict_order_at_a_bounded_cost(pool):
     draw = random.Random(1)
     shapes = [

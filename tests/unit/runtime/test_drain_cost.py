@@ -14,6 +14,8 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_stage import clouds_in
 from tests.support.elastic_fleet import FIXED, ElasticFleet, elastic_fleet
 
+pytestmark = pytest.mark.slow
+
 JOBS = SMALL_DRAIN_JOBS + 2
 
 

@@ -17,6 +17,8 @@ from rmctl.store import queue, resources
 from rmctl.store.resource_rows import resource_of
 from tests.support.builders import a_bundle, a_job_entry
 
+pytestmark = pytest.mark.slow
+
 FEW, MANY = 20, 200
 NODE = Ref("node", "node-0")
 

@@ -24,6 +24,8 @@ from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import changes, nodes, queue, resources
 from tests.support.fake_agents import credential_of
 
+pytestmark = pytest.mark.slow
+
 JOBS = 20
 
 

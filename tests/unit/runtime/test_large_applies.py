@@ -19,6 +19,8 @@ from rmctl.store import queue, resources
 from rmctl.store.errors import NotFound
 from rmctl.store.store import Store
 
+pytestmark = pytest.mark.slow
+
 BUNDLES = 6 * CLAIM_BATCH_SIZE
 RECONCILES_PER_TX = 2 * CLAIM_BATCH_SIZE
 

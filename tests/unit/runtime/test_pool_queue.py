@@ -24,6 +24,8 @@ from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import FIXED, ElasticFleet, a_tier
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
+pytestmark = pytest.mark.slow
+
 BACKFILL = {"backfill": True}
 
 

@@ -122,6 +122,7 @@ def test_every_job_status_field_is_covered() -> None:
 @pytest.mark.parametrize("policy", [{}, {"resiliencePolicy": {}}])
 @pytest.mark.parametrize("phase", ["pending", "running"])
 @pytest.mark.parametrize("field", sorted(CHANGED_VALUES))
+@pytest.mark.slow
 def test_a_change_that_does_not_enqueue_a_bundle_does_not_affect_its_decision(
     field: str, phase: str, policy: Any
 ) -> None:

@@ -102,6 +102,7 @@ def _explain(tx: Tx, statement: Statement) -> list[str]:
 
 
 @pytest.mark.req("T26")
+@pytest.mark.slow
 def test_the_cost_of_a_claim_does_not_grow_with_the_queue(tmp_path: Path, clock: FakeClock) -> None:
     """Cost is measured in SQLite virtual machine steps."""
     steps = []

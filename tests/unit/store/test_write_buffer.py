@@ -152,6 +152,7 @@ def content(store):
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_cached_and_uncached_reads_agree_across_writes_failures_and_rollbacks(store, seed):
     expected, runs = [], []
     with closing(Store.in_memory(FakeClock(), WATCHES)) as plain:

@@ -99,6 +99,7 @@ def test_an_invalid_cursor_is_rejected(fleet, after):
 
 
 @pytest.mark.parametrize("sort", [*lists.SORT_KEYS, *(f"-{name}" for name in lists.SORT_KEYS)])
+@pytest.mark.slow
 def test_pagination_returns_each_row_once_in_every_sort_order(fleet, sort):
     query = {"q": "channel-00", "sort": sort, "rows": "200"}
     seen, page = [], list_jobs(fleet, **query)
