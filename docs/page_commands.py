@@ -12,7 +12,7 @@ Three directives do not take a block:
     <!-- setup: COMMAND --> run a command that is hidden from readers
     <!-- own server -->     the page starts its own server, in an empty data directory
     <!-- containers -->     the page's agents have Podman and the image `busybox:1`. Requires `own server`, and the
-                            page is skipped without root and the programs from `./dev setup`
+                            page is skipped without root and the programs from `./dev setup`; in CI, it fails
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> boo
     name, text = str(page.relative_to(ROOT)), page.read_text(encoding="utf-8")
     if CONTAINERS in text and not all(map(is_available, NETWORK_PROGRAMS)):
         print(f"skip {name}: run ./dev setup and ./dev docs as root", flush=True)
-        return True
+        return "CI" not in os.environ
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="rmctl-page-") as directory, ExitStack() as engines:
         page_data = Path(directory) / "data" if OWN_SERVER in text else data

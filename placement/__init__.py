@@ -25,6 +25,8 @@ from rmctl.placement.request import (
 from rmctl.placement.result import Outcome, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
 from rmctl.placement.search.search import place
 
+Answer, Atom = Outcome, DeviceView  # the names that 0.2.0 exported
+
 __all__ = [
     "BATCH",
     "CONTAINER",
@@ -35,7 +37,9 @@ __all__ = [
     "WEIGHTED",
     "WHOLE",
     "Amounts",
+    "Answer",
     "Ask",
+    "Atom",
     "Claim",
     "DeviceView",
     "FleetView",

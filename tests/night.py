@@ -67,7 +67,8 @@ def main(names: Sequence[str]) -> int:
     seed = time.time_ns() % 1_000_000_007
     listed = suites(datetime.now(UTC).toordinal(), seed)
     if unknown := set(names) - {suite.name for suite in listed}:
-        print(f"unknown suite {min(unknown)!r}; expected {', '.join(suite.name for suite in listed)}", file=sys.stderr)
+        usage = f"usage: ./dev night [{'|'.join(suite.name for suite in listed)}]..."
+        print(usage if unknown & {"-h", "--help"} else f"unknown suite {min(unknown)!r}\n{usage}", file=sys.stderr)
         return 64
     print(f"seed {seed}; the output of each suite is in .night/")
     return report(run_all([suite for suite in listed if not names or suite.name in names], ROOT / ".night"))

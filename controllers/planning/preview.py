@@ -9,7 +9,7 @@ from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.status import has_failed
-from rmctl.controllers.kinds.job.allocation import placement_request
+from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.messages import counted, missing_pool

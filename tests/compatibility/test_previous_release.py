@@ -42,7 +42,7 @@ def current() -> Iterator[Fleet]:
 def previous(current: Fleet, tmp_path: Path) -> Iterator[Fleet]:
     """Runs the previous release on the same data directory."""
     archive = subprocess.run(["git", "archive", PREVIOUS.commit, *PACKAGES], cwd=ROOT, capture_output=True, check=False)
-    assert archive.returncode == 0, f"this test needs commit {PREVIOUS.commit}: run git fetch --unshallow"
+    assert archive.returncode == 0, f"this test needs a full Git clone, with commit {PREVIOUS.commit}"
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     fleet = Fleet(current.directory, (sys.executable, "-P", "-m", "rmctl"))
     fleet.cwd = tmp_path

@@ -35,9 +35,7 @@ class Timings:
         self._is_last_in_file = nextitem is None or nextitem.path != item.path
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(
-        self, call: pytest.CallInfo
-    ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    def pytest_runtest_makereport(self, call: pytest.CallInfo) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         if call.when == "teardown" and self._is_last_in_file:
             report.lap = self._lap()

@@ -7,7 +7,7 @@ reports after booting.
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import AddNode
-from rmctl.controllers.kinds.job.allocation import placement_request
+from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.restart_policy import FAILURE, LOSS, RULES

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.kinds.job import instances, launches, messages, queueing, reservation_wait, running, shared_node
-from rmctl.controllers.kinds.job.allocation import (
+from rmctl.controllers.kinds.job.conversions import (
     RECORDED_FIELDS,
     allocation_for,
     placement_event,

@@ -13,8 +13,8 @@ from rmctl.controllers.kinds.job import (
     instances,
     launches,
     ranks,
+    replica_restart,
     shared_node,
-    start_order,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
@@ -125,8 +125,8 @@ def issue_start(
         return shared_node.wait_for_straggler(builder, node, straggler, cite=cite)
     if after.is_waiting(builder):
         return after.wait(builder, node, cite=cite)
-    if (awaited := start_order.find_awaited(builder, node)) is not None:
-        return start_order.wait(builder, node, awaited, cite=cite)
+    if (awaited := replica_restart.find_awaited(builder, node)) is not None:
+        return replica_restart.wait(builder, node, awaited, cite=cite)
     if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
     if ranks.is_member(builder) and (missing := ranks.describe_missing_addresses(builder)):

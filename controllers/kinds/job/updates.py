@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing
-from rmctl.controllers.kinds.job.allocation import placement_request
+from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.job.allocation import placement_request
+from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING

@@ -7,9 +7,9 @@ from collections import deque
 
 from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job import addresses
-from rmctl.controllers.kinds.job.allocation import gpu_index_on
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS, is_new
+from rmctl.controllers.kinds.job.conversions import gpu_index_on
 from rmctl.controllers.kinds.job.placement import RETRY_SECONDS
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.scheduling import placement_requests

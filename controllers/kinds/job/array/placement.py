@@ -7,9 +7,9 @@ from contextlib import ExitStack
 
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
 from rmctl.controllers.kinds.job import after, launches, placement, queueing
-from rmctl.controllers.kinds.job.allocation import allocation_for, placement_request
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
+from rmctl.controllers.kinds.job.conversions import allocation_for, placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION
 from rmctl.controllers.scheduling.conversions import claim_of, node_of

@@ -8,7 +8,7 @@ once every member has joined it (see placement.py), and the processes start once
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job import effects, exits, instances, launches, messages, permits
-from rmctl.controllers.kinds.job.allocation import with_placement
+from rmctl.controllers.kinds.job.conversions import with_placement
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Exited, Missing, NodeLost, Running, StartRefused
 from rmctl.controllers.kinds.job.ranks import (

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances, launches, placement, queueing, ranks, running
-from rmctl.controllers.kinds.job.allocation import allocation_for, placement_event, placement_request
+from rmctl.controllers.kinds.job.conversions import allocation_for, placement_event, placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.messages import display_name, with_never_fits

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from rmctl.controllers.kinds.job import permits, shared_node
-from rmctl.controllers.kinds.job.allocation import placement_request
+from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.view import Sibling

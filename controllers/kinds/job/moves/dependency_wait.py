@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import instances, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.moves import record as move_record
-from rmctl.controllers.kinds.job.start_order import find_awaited
+from rmctl.controllers.kinds.job.replica_restart import find_awaited
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.messages import NOT_READY

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import effects, instances, messages, permits, shared_node, start_order
+from rmctl.controllers.kinds.job import effects, instances, messages, permits, replica_restart, shared_node
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -98,8 +98,8 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
             )
             ready = condition("Ready", None, "NodeSilent", message)
         return builder.with_status(phase="stopping").report(ready, placed_on=move.target_node)
-    if awaited := start_order.find_awaited(builder, move.target_node or ""):
-        return start_order.wait(builder.with_status(phase="starting"), move.target_node or "", awaited)
+    if awaited := replica_restart.find_awaited(builder, move.target_node or ""):
+        return replica_restart.wait(builder.with_status(phase="starting"), move.target_node or "", awaited)
     ready = condition(
         "Ready", False, "Starting", f"is starting on {move.target_node} after moving from {move.source_node}"
     )
@@ -204,8 +204,8 @@ def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
     node = move.target_node or ""
     if straggler := shared_node.find_straggler(builder, node):
         return straggler.describe()
-    awaited = start_order.find_awaited(builder, node) if move.strategy == "stopThenStart" else None
-    return "" if awaited is None else start_order.describe(awaited)
+    awaited = replica_restart.find_awaited(builder, node) if move.strategy == "stopThenStart" else None
+    return "" if awaited is None else replica_restart.describe(awaited)
 
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing
-from rmctl.controllers.kinds.job.allocation import (
+from rmctl.controllers.kinds.job.conversions import (
     allocation_for,
     gpu_index,
     placement_event,
