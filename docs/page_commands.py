@@ -67,7 +67,7 @@ on_exit() {
 trap on_exit EXIT
 server_pid() { rmctl server status -o jsonpath={.pid} 2>/dev/null || true; }
 """
-AWAIT_SERVER = 'until [ -n "$(server_pid)" ]; do sleep 0.1; done\n'
+AWAIT_SERVER = 'until [ -n "$(server_pid)" ]; do sleep 0.5; done\n'
 
 
 class Block(NamedTuple):
@@ -178,7 +178,7 @@ def script(name: str, page: str, *, verbose: bool = False) -> str:
         else:
             parts.append(block.text + (AWAIT_SERVER if STARTS_SERVER.search(block.text) else ""))
             parts += [
-                f"until rmctl wait node/{node} >/dev/null 2>&1; do :; done\n"
+                f"until rmctl wait node/{node} >/dev/null 2>&1; do sleep 0.5; done\n"
                 for node in STARTS_AGENT.findall(block.text)
             ]
     return "".join(parts)

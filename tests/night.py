@@ -58,8 +58,9 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("soak-agent", 3, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("soak-server", 5, ("tests.soak", "server", "--jobs", "10000")),
         Suite("overload", 4, ("tests.overload",)),
+        Suite("manual", 1, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("executed", 2, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
-        Suite("tests", 34, (*pytest, "-n", "6", "--all", *shuffled), {"RMCTL_WHOLE": "1"}),
+        Suite("tests", 33, (*pytest, "-n", "6", "--all", *shuffled), {"RMCTL_WHOLE": "1"}),
     ]
 
 

@@ -21,7 +21,7 @@ def test_the_readme_mentions_the_demo_and_test_commands() -> None:
 
 
 def test_ci_runs_the_dev_commands() -> None:
-    assert set(re.findall(r"\./dev (\w+)", text(".ci/run"))) == {"setup", "check", "test", "docs", "sim"}
+    assert set(re.findall(r"\./dev (\w+)", text(".ci/run"))) == {"setup", "check", "test", "docs"}
 
 
 @pytest.mark.parametrize("script", ["dev", ".ci/run"])

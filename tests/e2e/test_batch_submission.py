@@ -47,7 +47,7 @@ def fleet() -> Iterator[Fleet]:
 
 
 @pytest.fixture
-def source(fleet: Fleet, tmp_path: Path) -> Path:
+def source(fleet: Fleet, tmp_path: Path) -> Iterator[Path]:
     fleet.cwd, source = tmp_path, tmp_path / "src"
     (source / "data").mkdir(parents=True)
     for name, text in {"show.sh": SHOW, "version": "one", "old": "", "data/big": "", ".gitignore": "data/"}.items():
@@ -56,7 +56,8 @@ def source(fleet: Fleet, tmp_path: Path) -> Path:
     (source / "model.bin").write_bytes(MODEL)
     (source / "link").symlink_to("version")
     subprocess.run(["git", "init", "--quiet"], cwd=source, check=True)
-    return source
+    yield source
+    fleet.cwd = None
 
 
 def shown(version: str, *, old: bool = True) -> str:

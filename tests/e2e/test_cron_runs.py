@@ -39,7 +39,7 @@ class Stage:
 
     def __init__(self, fleet: Fleet, now: str) -> None:
         self.fleet = fleet
-        self.clock = WallClock(fleet.directory)
+        self.clock = WallClock()
         self.clock.set(now)
         fleet.environment |= self.clock.environment
         self.server = fleet.server()

@@ -28,13 +28,14 @@ def demo_command() -> list[str]:
     return command
 
 
-def start(fleet: Fleet) -> dict[str, Process]:
+def start(fleet: Fleet) -> Process:
     """Start a server and two agents, with a cutover timeout long enough that a busy machine cannot abort a move."""
-    fleet.server()
-    agents = {name: fleet.agent(name, "--capacity", "4", "--no-gpus") for name in ("node-a", "node-b")}
+    server = fleet.server()
+    for name in ("node-a", "node-b"):
+        fleet.agent(name, "--capacity", "4", "--no-gpus")
     patched = fleet.rmctl("patch", "pool/default", "--patch", '{"spec": {"migration": {"cutoverMs": 600000}}}')
     assert patched.code == 0, patched.err
-    return agents
+    return server
 
 
 @pytest.fixture(scope="module")
@@ -106,14 +107,12 @@ def test_a_counter_that_moves_twice_has_no_gaps_or_duplicates(fleet: Fleet, exam
 def test_a_handover_resumes_after_a_kill_in_any_phase(phase: str, victim: str):
     """The server kills itself in `phase`, and the source or target agent is killed along with it."""
     with a_fleet() as fleet:
-        agents = start(fleet)
+        fleet.environment["RM_SERVER_KILLAT"] = f"move-{phase}"
+        doomed, agents = start(fleet), fleet.agents
         program = fleet.directory / "counter.py"
         program.write_text(PROGRAMS["counter.py"])
         count(fleet, "counter", [sys.executable, str(program)])
         source = get(fleet, "job/counter/primary/count")["status"]["node"]
-        assert fleet.rmctl("server", "stop").code == 0
-        fleet.environment["RM_SERVER_KILLAT"] = f"move-{phase}"
-        doomed = fleet.server()
         apply(fleet, "migration", "move", {"job": "counter/primary/count"}, killed=True)
         assert doomed.popen.wait() == -signal.SIGKILL
         del fleet.environment["RM_SERVER_KILLAT"]

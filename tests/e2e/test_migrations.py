@@ -200,13 +200,10 @@ KILLS = [
 def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, victim):
     """The server crashes in the given phase, optionally together with one node's agent."""
     with a_fleet() as fleet:
-        first = fleet.server()
-        agents = {name: fleet.agent(name, "--capacity", "2", "--no-gpus") for name in ("node-a", "node-b")}
-        file = start_job(fleet, strategy)
-        first.popen.terminate()
-        first.popen.wait()
         fleet.environment["RM_SERVER_KILLAT"] = f"move-{phase}"
         doomed = fleet.server()
+        agents = {name: fleet.agent(name, "--capacity", "2", "--no-gpus") for name in ("node-a", "node-b")}
+        file = start_job(fleet, strategy)
         migrate(fleet, killed=True)
         assert doomed.popen.wait() == -signal.SIGKILL
         del fleet.environment["RM_SERVER_KILLAT"]

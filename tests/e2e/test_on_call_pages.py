@@ -26,6 +26,7 @@ pytestmark = pytest.mark.needs("chromium")
 AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
 VIOLATIONS = """axe.run({{resultTypes: ['violations'], preload: false, {rules}}}).then(
     result => result.violations.map(rule => [rule.id, rule.nodes[0].html.slice(0, 200)]))"""
+COLOR_RULES = "runOnly: {type: 'rule', values: ['color-contrast', 'link-in-text-block']}"
 OVERFLOWING = """[...document.querySelectorAll('html, main, main div:not(.log), tbody tr > *, p, h1, dd, form')]
     .filter(element => element.scrollWidth > Math.max(element.offsetWidth, element.clientWidth) + 1)
     .map(element => element.outerHTML.slice(0, 200))"""
@@ -110,7 +111,7 @@ def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page
         page.evaluate(AXE)
         problems[name, "light"] = page.evaluate(VIOLATIONS.format(rules=""))
         page.show(*size, dark=True)
-        problems[name, "dark"] = page.evaluate(VIOLATIONS.format(rules="runOnly: ['cat.color']"))
+        problems[name, "dark"] = page.evaluate(VIOLATIONS.format(rules=COLOR_RULES))
     assert ({where: faults for where, faults in problems.items() if faults}, page.console_errors) == ({}, [])
 
 

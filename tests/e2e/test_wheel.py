@@ -8,6 +8,7 @@ import sysconfig
 import venv
 import zipfile
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,15 @@ from rmctl.store.db import schema
 print(cli.__file__, schema._own_migrations(), EXAMPLES)
 """
 NAMES = ("agent", "api", "cli", "controllers", "placement", "resources", "store")
-QUIET = ("-q", "--no-deps", "--no-index", "--no-build-isolation", "--disable-pip-version-check")
+QUIET = (
+    "-q",
+    "--no-deps",
+    "--no-index",
+    "--no-build-isolation",
+    "--no-compile",
+    "--ignore-installed",
+    "--disable-pip-version-check",
+)
 
 
 def build(form: str, directory: Path) -> Path:
@@ -41,7 +50,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def install(source: str, directory: Path) -> Path:
     """Installs the package in a new virtualenv that borrows the tests' dependencies. Returns its bin directory."""
-    venv.create(directory, with_pip=True)
+    venv.create(directory, with_pip=find_spec("pip") is None)
     python = directory / "bin" / "python"
     query = [python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
     packages = Path(subprocess.run(query, check=True, capture_output=True, text=True).stdout.strip())

@@ -18,6 +18,7 @@ from tests.simulation.cloud import CloudWorld, Odds, SimulatedCloud
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
 from tests.support.cloud_stage import cloud_stage
+from tests.support.sampling import share
 
 REQUEST = MachineRequest(
     node="m1", pool="local", tier="cloud", region="eu-central-1", instance_type="m5.large", image="ami-1"
@@ -27,7 +28,7 @@ ODDS = Odds(lost=0.4, throttled=0.1, late_seconds=150.0, lag_seconds=100.0)
 """The maximum call delay plus the listing lag is less than `SETTLE_SECONDS`."""
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(share(15)))
 @pytest.mark.slow
 def test_instances_eventually_match_the_effect_records(seed: int, tmp_path: Path) -> None:
     """The faults are insufficient capacity, cancelled effects and server restarts."""

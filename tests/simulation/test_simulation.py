@@ -45,7 +45,7 @@ def seeds_in(file: str) -> Iterator[tuple[str, int]]:
             for n in range(SEEDS_PER_PROFILE)
         ),
         *(pytest.param(*regression, marks=pytest.mark.slow) for regression in seeds_in("seeds")),
-        *(pytest.param(*alarm, marks=pytest.mark.night) for alarm in seeds_in("false_alarms")),
+        *(pytest.param(*regression, marks=pytest.mark.night) for regression in seeds_in("night_seeds")),
     ],
 )
 def test_invariants_hold(profile: str, seed: int) -> None:

@@ -30,6 +30,8 @@ ROOT = Path(__file__).resolve().parents[2]
 RMCTL = "import sys; from rmctl.cli.main import main; sys.argv[0] = 'rmctl'; sys.exit(main())"
 READ_AT_EXEC = ("LD_", "PYTHON", "LANG", "LC_", "TZ", "GRPC_")
 """Prefixes of the variables that the loader, the interpreter or a native library reads only once."""
+CLOCK_VARIABLES = ("LD_PRELOAD", "WALL_CLOCK")
+"""Processes on a `WallClock` get fork servers of their own."""
 ENVIRONMENT = dict(os.environ)
 """The fork servers' environment, before any test has changed it."""
 
@@ -83,7 +85,11 @@ def can_fork(environment: Mapping[str, str]) -> bool:
     Only tests fork: soak tests and benchmarks must measure processes as users start them.
     """
     is_allowed = "PYTEST_VERSION" in os.environ and os.environ.get("RMCTL_EXEC") != "1"
-    return is_allowed and _read_at_exec(environment) == _read_at_exec(ENVIRONMENT)
+    return is_allowed and _read_at_exec(environment) == _read_at_exec(ENVIRONMENT | dict(_clock(environment)))
+
+
+def _clock(environment: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    return tuple((name, environment[name]) for name in CLOCK_VARIABLES) if "WALL_CLOCK" in environment else ()
 
 
 def _read_at_exec(environment: Mapping[str, str]) -> dict[str, str]:
@@ -91,12 +97,12 @@ def _read_at_exec(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 @cache
-def _fork_server(preload: str) -> socket.socket:
+def _fork_server(preload: str, clock: tuple[tuple[str, str], ...]) -> socket.socket:
     control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
         command = [sys.executable, "-m", "tests.support.fork_server", str(theirs.fileno()), preload]
         server = subprocess.Popen(
-            command, cwd=ROOT, env=ENVIRONMENT, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
+            command, cwd=ROOT, env=ENVIRONMENT | dict(clock), stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
         )
     atexit.register(server.wait)
     atexit.register(control.close)
@@ -127,7 +133,9 @@ class Forked:
         weakref.finalize(self, os.close, self._status)
         request = pickle.dumps((args[2], args[3:], dict(env), str(cwd or Path.cwd()), start_new_session))
         with _starting:
-            socket.send_fds(_fork_server(preload), [request], [stdin.fileno(), writer, stderr.fileno(), status_writer])
+            socket.send_fds(
+                _fork_server(preload, _clock(env)), [request], [stdin.fileno(), writer, stderr.fileno(), status_writer]
+            )
         os.close(writer)
         os.close(status_writer)
         self.pid = self._read_number()
