@@ -22,7 +22,7 @@ from tests import defects, mutants
 ROOT = Path(__file__).resolve().parents[1]
 MAX_MINUTES = 75
 NIGHTS_PER_DEFECT_CYCLE = 4
-NIGHTS_PER_MUTANT_CYCLE = 14
+NIGHTS_PER_MUTANT_CYCLE = 21
 STOP_GRACE_SECONDS = 5
 
 

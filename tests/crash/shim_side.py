@@ -45,7 +45,7 @@ async def trial(world: World, line: int) -> str:
     response = await world.send(job)
     problem = ""
     match response:
-        case Deferred():
+        case Deferred(reason=reason) if "the shim exited before starting the job" in reason:
             if _starts(world, job):
                 problem = f"the response was {response}, but the job ran"
         case Applied():
