@@ -49,18 +49,18 @@ def suites(day: int, seed: int) -> list[Suite]:
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
     return [
-        Suite("simulation", 3.5, ("tests.simulation", "150", str(seed), "--processes", "2")),
-        Suite("defects", 4, ("tests.defects", *(defect.name for defect in some_defects))),
-        Suite("mutants", 6, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
+        Suite("simulation", 3, ("tests.simulation", "150", str(seed), "--processes", "2")),
+        Suite("defects", 3, ("tests.defects", *(defect.name for defect in some_defects))),
+        Suite("mutants", 5, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("crash", 6, ("tests.crash", "1", "--agent-stride", "40")),
-        Suite("powerloss", 2, ("tests.powerloss", "1000", str(seed))),
-        Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
-        Suite("soak-agent", 3, ("tests.soak", "agent", "--jobs", "2000")),
-        Suite("soak-server", 5, ("tests.soak", "server", "--jobs", "10000")),
-        Suite("overload", 4, ("tests.overload",)),
+        Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
+        Suite("failover", 4, ("tests.failover", "90", "10", str(seed))),
+        Suite("soak-agent", 4, ("tests.soak", "agent", "--jobs", "2000")),
+        Suite("soak-server", 11, ("tests.soak", "server", "--jobs", "10000")),
+        Suite("overload", 3, ("tests.overload",)),
         Suite("manual", 1, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("executed", 2, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
-        Suite("tests", 33, (*pytest, "-n", "6", "--all", *shuffled), {"RMCTL_WHOLE": "1"}),
+        Suite("tests", 31, (*pytest, "-n", "6", "--all", *shuffled), {"RMCTL_WHOLE": "1"}),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Every module starts with a one-sentence docstring summary, and has its place in a package."""
+"""Every module starts with a one-sentence docstring summary, and belongs to a package."""
 
 from __future__ import annotations
 
