@@ -37,6 +37,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "start": Verb("rmctl.cli.commands.lifecycle", "start", "start stopped jobs"),
         "stop": Verb("rmctl.cli.commands.lifecycle", "stop", "stop scheduling jobs"),
         "restart": Verb("rmctl.cli.commands.lifecycle", "restart", "restart bundles or jobs"),
+        "scale": Verb("rmctl.cli.commands.changes.scale", "scale", "change the number of jobs of an entry"),
         "promote": Verb("rmctl.cli.commands.promote", "promote", "continue a paused or halted rollout"),
         "migrate": Verb("rmctl.cli.commands.migrate", "migrate", "move a job to another node"),
         "migration": Verb("rmctl.cli.commands.migrate", "app", "abort a job's migration"),

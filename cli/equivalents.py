@@ -23,7 +23,6 @@ VERBS: dict[str, str] = {
     "rollout": "`rmctl restart bundle/NAME` starts a rollout, `rmctl wait bundle/NAME` waits for it, `rmctl undo"
     " bundle/NAME` reverts it",
     **dict.fromkeys(("rollback", "revert"), "`rmctl undo KIND/NAME` reverts to a previous spec"),
-    "scale": "to change a job's number of replicas, set its `count` with `rmctl edit bundle/NAME`",
     "autoscale": "a job has a fixed number of replicas (`count`); a pool's elastic tiers scale its nodes",
     "taint": "set `taints` with `rmctl edit node/NAME`",
     **dict.fromkeys(("move", "relocate", "reschedule", "transfer", "live-migrate"), MIGRATE),

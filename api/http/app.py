@@ -33,6 +33,7 @@ from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
 from rmctl.api.http.operations.removal import RemovalRoutes
+from rmctl.api.http.operations.scaling import ScaleRoutes
 from rmctl.api.http.operations.secrets import SecretRoutes
 from rmctl.api.http.operations.server import ServerRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
@@ -107,6 +108,7 @@ def build(services: Services) -> Starlette:
         *DefinitionRoutes(services, threads).routes(),
         *ReconcileRoutes(services, threads).routes(),
         *PromotionRoutes(services, threads).routes(),
+        *ScaleRoutes(services, threads).routes(),
         *UndoRoutes(services, threads).routes(),
         *InterruptionRoutes(services, threads).routes(),
         *HoldRoutes(services, threads).routes(),

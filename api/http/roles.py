@@ -167,7 +167,13 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/tokens": {"POST": Permission("admin", "issue join tokens")},
     f"{ROOT}/tokens/users": {"GET": Permission("admin", "list tokens"), "POST": Permission("admin", "issue tokens")},
     f"{ROOT}/tokens/users/{{name}}": {"DELETE": Permission("admin", "revoke tokens")},
-    **dict.fromkeys(action_paths("scale"), dict.fromkeys(("GET", "PUT", "PATCH"), UNSUPPORTED)),
+    **{
+        path: {
+            "POST": Permission("operator", "scale", Reach.PATH, dry_run=True),
+            **dict.fromkeys(("GET", "PUT", "PATCH"), UNSUPPORTED),
+        }
+        for path in action_paths("scale")
+    },
     **{
         path: {"POST": Permission("viewer", "review access", Reach.NO_PROJECT, dry_run=True)}
         for path in (ACCESS_REVIEWS, RULES_REVIEWS, USER_REVIEWS)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rmctl.api.http.usage_history import UsageHistory
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import Explanation as Explanation  # noqa: PLC0414 (exported)
@@ -115,6 +116,7 @@ class Services:
     tokens: Mapping[str, Caller] = field(default_factory=dict)
     """Static bearer tokens from the settings. The Unix socket requires no token."""
     status_index: StatusIndex = field(default_factory=StatusIndex)
+    usage_history: UsageHistory = field(default_factory=UsageHistory)
     explain: Explainer = lambda _tx, _job: None
     copy_fleet: Callable[[], FleetView] = FleetView
     scratch: Scratch = lambda _tx, _bundles, view: PlannedFleet(view)

@@ -183,6 +183,7 @@ class Server:
         services = self._services(token, http)
         app = build(services)
         undo_task = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
+        usage_task = asyncio.create_task(services.usage_history.run(app.state.threads.read))
         serving = self._start_http(app, http)
         renewal_task = asyncio.create_task(self._renew_certificate()) if self._authority else None
         tune_interpreter()
@@ -193,6 +194,7 @@ class Server:
             await self._stopping.wait()
         finally:
             undo_task.cancel()
+            usage_task.cancel()
             if renewal_task:
                 renewal_task.cancel()
             await self._stop(app, serving)

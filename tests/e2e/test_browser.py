@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import tempfile
@@ -36,8 +37,6 @@ class PageLoad(NamedTuple):
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    import json
-
     with a_fleet() as instance:
         instance.server()
         instance.agent("node-w", "--capacity", "4", "--address", "127.0.0.1")
@@ -127,6 +126,65 @@ def test_actions_go_through_the_proxy(fleet):
         page.click('a[href$="/restart"]')
         page.click("form.ask button")
         assert "is being restarted" in page.evaluate("document.querySelector('.done').textContent")
+
+
+def release(fleet, version, script="exec sleep 100000", **update):
+    job = {"jobName": "web", "count": 2, "command": ["sh", "-c", script], "env": {"VERSION": version}}
+    spec = {"update": {"minReadySeconds": 1, **update}, "jobs": [{**job, "requirements": {"requiredCapacity": 0.1}}]}
+    document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec}
+    return fleet.rmctl("-n", "lab", "apply", "-f", "-", "--wait", "--timeout", "60s", stdin=json.dumps(document))
+
+
+def test_a_failed_release_is_handled_on_the_bundles_page(fleet):
+    def versions():
+        return page.evaluate("[...document.querySelectorAll('.version')].map(cell => cell.firstChild.textContent)")
+
+    def confirm():
+        page.click("form.ask button")
+        assert fleet.rmctl("-n", "lab", "wait", "bundle/shop", "--timeout", "60s").code == 0
+        page.click('.trail a[href="/ui/bundles"]')
+        page.click('main a[href^="/ui/bundle/shop"]')
+
+    assert (release(fleet, "1").code, release(fleet, "2", "exit 3").code) == (0, 8)
+    with fleet.opened("-n", "lab", "bundle/shop", "--act") as address, browser() as page:
+        page.visit(address)
+        assert page.text(".places [aria-current]") == "Bundles"
+        assert "rmctl -n lab undo bundle/shop" in page.text(".halt")
+        assert versions() == ["new", "previous"]
+        assert "jobs[web].env.VERSION1 → 2" in page.text(".change")
+
+        page.click('.buttons a[href*="/undo"]')
+        assert "jobs[web].env.VERSION2 → 1" in page.text("main")
+        assert "job/shop/primary/web-2on node-w: unchanged" in page.text("main")
+        confirm()
+        assert (versions(), page.evaluate("document.querySelector('.halt')")) == (["current", "current"], None)
+
+        page.click('.buttons a[href*="/scale"]')
+        page.fill("#count", "3")
+        page.click("form.ask button")
+        assert "job/shop/primary/web-3→ node-w" in page.text("main")
+        confirm()
+        assert versions() == ["current"] * 3
+        assert "stops: shop/primary/web-3" in fleet.rmctl("-n", "lab", "scale", "shop/web", "2", "--wait").out
+
+        assert "paused after the canary" in release(fleet, "3", canary=1).err
+        page.click('.trail a[href="/ui/bundles"]')
+        page.click('main a[href^="/ui/bundle/shop"]')
+        page.click('.buttons a[href*="/promote"]')
+        assert "job/shop/primary/web-2→ node-w: restarts" in page.text("main")
+        confirm()
+        assert versions() == ["current", "current"]
+        assert page.console_errors == []
+
+
+def test_a_jobs_page_graphs_its_usage_and_folds_internals_away(fleet):
+    with fleet.opened("job/seen/primary/web") as address, browser() as page:
+        page.visit(address)
+        page.until("document.querySelectorAll('.graphs svg').length == 2")
+        visible = page.evaluate("document.querySelector('main').innerText")
+        assert "requested 0.1 vCPU" in visible
+        assert [text for text in ("StartJob", "rmctl/bundle", "`") if text in visible] == []
+        assert "StartJob recorded as" in page.text("#history")
 
 
 def test_a_resource_page_opens_by_name(fleet):

@@ -141,7 +141,7 @@ async def reject_scale(request: Request) -> Response:
     if not _is_served(plural):
         raise Problem(404, "NotFound", "path not found")
     message = f"{plural} cannot be scaled: they have no replicas"
-    hint = "edit the jobs in the bundle's spec, then apply it"
+    hint = "to change the count of a bundle's entry, use rmctl scale BUNDLE/JOB N"
     raise Problem(405, "MethodNotAllowed", message, hint=hint)
 
 

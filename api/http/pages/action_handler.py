@@ -10,14 +10,13 @@ from starlette.responses import RedirectResponse, Response
 
 from rmctl.api.http import messages
 from rmctl.api.http.pages import forms, render
-from rmctl.api.http.pages.actions import ACTIONS, Action, Confirmation, Target
+from rmctl.api.http.pages.actions import Action, Confirmation, Target
 from rmctl.api.http.pages.forms import FormSigner, TokenBinding, viewer_id
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
-from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import scoped
@@ -34,6 +33,7 @@ class ConfirmationPage(NamedTuple):
 
     title: str
     name: str
+    project: str
     path: str
     back: str
     token: str
@@ -50,9 +50,7 @@ class ActionHandler:
         self._threads = threads
         self.forms = FormSigner(threads, services.token)
 
-    async def handle(
-        self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action] = ACTIONS
-    ) -> Response:
+    async def handle(self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action]) -> Response:
         """Show the confirmation page, or run the action on POST. Raises a problem if the action is unavailable."""
         action = actions.get(request.path_params["action"])
         target = await self._threads.read(read)
@@ -62,7 +60,7 @@ class ActionHandler:
             return await self._confirm(request, action, target)
         form = await forms.read(request)
         now, viewer = self._services.now(), viewer_id(request)
-        rejection = await self.forms.consume(form.get("token", ""), _purpose(request, target), now)
+        rejection = await self.forms.consume(form.get("token", ""), _purpose(request, action, target), now)
         if rejection:
             return await self._confirm(request, action, target, rejection)
         try:
@@ -75,18 +73,24 @@ class ActionHandler:
 
     async def _confirm(self, request: Request, action: Action, target: Target, rejection: str = "") -> Response:
         question = await action.confirm(request, target)
-        token = await self.forms.issue(_purpose(request, target), self._services.now())
-        path = request.url.path + (f"?{request.url.query}" if request.url.query else "")
-        ask = ConfirmationPage(action.title, target.title, path, target.page, token, question, rejection)
+        token = await self.forms.issue(_purpose(request, action, target), self._services.now())
+        path = _path_and_query(request)
+        ask = ConfirmationPage(
+            action.title, target.title, target.project, path, target.page, token, question, rejection
+        )
         caller = messages.caller(request)
         frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects)))
         frame |= {"server": self._services.server, "caller": caller, "is_live": False}
         return render.plain_response(render.render("ask", ask=ask, **frame), 409 if rejection else 200, HEADERS)
 
 
-def _purpose(request: Request, target: Target) -> TokenBinding:
-    metadata: Document = target.document["metadata"]
-    return TokenBinding(viewer_id(request), request.url.path, metadata["uid"], metadata["resourceVersion"])
+def _purpose(request: Request, action: Action, target: Target) -> TokenBinding:
+    uid = str(target.field("metadata", "uid"))
+    return TokenBinding(viewer_id(request), _path_and_query(request), uid, action.version(target))
+
+
+def _path_and_query(request: Request) -> str:
+    return request.url.path + (f"?{request.url.query}" if request.url.query else "")
 
 
 def read_target(tx: Tx, ref: Ref) -> Target:

@@ -20,7 +20,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import display_ref, job_display_name
+from rmctl.resources.names import Ref, display_ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import stored_kind
 from rmctl.store.pauses import PAUSED
@@ -44,7 +44,7 @@ class ActionButton(NamedTuple):
 
 
 class Field(NamedTuple):
-    """A confirmation form field. `sort` is "text", "tick" (a checkbox), or a comma-separated list of choices."""
+    """A confirmation form field. `sort` is "text", "number", "tick" (a checkbox), or comma-separated choices."""
 
     name: str
     title: str
@@ -59,6 +59,10 @@ class Confirmation(NamedTuple):
     rows: tuple[tuple[str, str], ...] = ()
     warnings: tuple[str, ...] = ()
     fields: tuple[Field, ...] = ()
+    changes: tuple[tuple[str, str, str], ...] = ()
+    """The spec fields that will change, as (field, before, after)."""
+    is_query: bool = False
+    """True if the fields are needed for the dry run, so that submitting them only leads to the real confirmation."""
 
 
 class Target(NamedTuple):
@@ -83,6 +87,10 @@ class Target(NamedTuple):
     @property
     def project(self) -> str:
         return str(self.document["metadata"].get("namespace") or "")
+
+    @property
+    def ref(self) -> Ref:
+        return Ref(self.kind, self.name, self.project)
 
     @property
     def page(self) -> str:
@@ -119,6 +127,8 @@ class Action:
     applies_to: Callable[[Target], bool]
     confirm: ConfirmFunction
     run: RunFunction
+    version: Callable[[Target], str] = lambda target: str(target.field("metadata", "resourceVersion"))
+    """What must not change between the preview and the confirmation."""
 
 
 async def patch(request: Request, target: Target, body: Document, *, dry_run: bool = False) -> tuple[str, ...]:
@@ -418,9 +428,7 @@ ACTIONS: Mapping[str, Action] = {
 }
 
 
-def available_actions(
-    caller: Caller, target: Target, actions: Mapping[str, Action] = ACTIONS
-) -> tuple[ActionButton, ...]:
+def available_actions(caller: Caller, target: Target, actions: Mapping[str, Action]) -> tuple[ActionButton, ...]:
     """Return the actions that the caller's role permits on a resource in its current state."""
     if (target.document["metadata"].get("deletionTimestamp")) is not None:
         return ()

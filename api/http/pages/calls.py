@@ -76,7 +76,8 @@ async def call(
 
 def _problem(status: int, body: Any) -> Problem:
     fields = body if isinstance(body, dict) else {}
-    return Problem(status, str(fields.get("reason") or "Failed"), str(fields.get("message") or "the request failed"))
+    reason, message = str(fields.get("reason") or "Failed"), str(fields.get("message") or "the request failed")
+    return Problem(status, reason, message, hint=str((fields.get("details") or {}).get("hint", "")))
 
 
 class ForwardedResponse(Response):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from itertools import pairwise
 from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import for_limited_caller
@@ -17,6 +16,8 @@ from rmctl.api.http.pages.parts.entries import Entry, EventRow, NodeCapacityRow,
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.tasks import ArrayProgress, array_progress
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
+from rmctl.api.http.pages.parts.usage_graphs import UsageGraph
+from rmctl.api.http.pages.parts.versions import Change, JobVersion, job_versions, list_changes
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
@@ -26,9 +27,11 @@ from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources import conditions
-from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.documents.differences import differences
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import scoped, shortened
@@ -36,17 +39,16 @@ from rmctl.resources.registry import stored_kind
 from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
-from rmctl.store.specs import generations
 
 MAX_EVENTS = 50
 MAX_EFFECTS = 20
 MAX_CHILDREN = 100
-MAX_CHANGES = 5
-MAX_VALUE_LENGTH = 300
 REPLACED_SECTIONS = frozenset(
     {"conditions", "events", "effects", "children", "capacity", "exits", "output", "failed-tasks"}
 )
 """IDs of the report sections that the page replaces with a longer or graphical version."""
+INTERNAL_SECTIONS = frozenset({"history", "choice"})
+"""IDs of the report sections that the page folds away under "Details"."""
 
 
 class Cell(NamedTuple):
@@ -64,6 +66,7 @@ class ReportSection(NamedTuple):
     rows: tuple[tuple[Cell, ...], ...]
     printed: str
     header: tuple[str, ...] = ()
+    is_internal: bool = False
 
 
 class Condition(NamedTuple):
@@ -88,16 +91,6 @@ class Fact(NamedTuple):
     title: str
     text: str
     href: str = ""
-
-
-class Change(NamedTuple):
-    """A spec generation and the fields it changed, as (field, before, after)."""
-
-    generation: int
-    by: str
-    at: float
-    fields: tuple[tuple[str, str, str], ...]
-    problem: str
 
 
 class Detail(NamedTuple):
@@ -135,6 +128,11 @@ class Detail(NamedTuple):
     trends: tuple[Trend, ...]
     has_log: bool
     progress: ArrayProgress | None
+    halt: str
+    """Why the rollout has halted, and what would help."""
+    versions: tuple[JobVersion, ...]
+    """The version of each job in `owned`, for a bundle."""
+    usage: tuple[UsageGraph, ...] = ()
 
 
 def detail(
@@ -168,7 +166,7 @@ def detail(
         facts=_facts(resource, report, [Fact(column.title, column.read(resource)) for column in named]),
         output=last_output(tx, resource.uid),
         attempts=list_attempts(tx, resource.uid, line.href) if progress is None else (),
-        changes=_changes(tx, resource),
+        changes=list_changes(tx, resource),
         owned_title=presenter.children_title,
         owned=tuple(owned),
         more_owned=len(children) - len(owned),
@@ -185,7 +183,16 @@ def detail(
         trends=_trends(tx, resource.name) if "trends" in presenter.charts else (),
         has_log=presenter.runs_instances,
         progress=progress,
+        halt=_halt(resource),
+        versions=job_versions(resource, children[:MAX_CHILDREN]),
     )
+
+
+def _halt(resource: AnyResource) -> str:
+    if not isinstance(resource, Bundle | NodeService) or (halt := resource.status.rollout.halt) is None:
+        return ""
+    stalled = conditions.find(resource.status.conditions, "Stalled")
+    return stalled.message if stalled is not None and stalled.reason == "RolloutFailed" else halt.message
 
 
 def _sections(report: Report) -> list[Section]:
@@ -216,32 +223,14 @@ def _owner(tx: Tx, resource: AnyResource) -> tuple[str, str]:
 
 def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:
     reported = (*report.facts, *report.more_facts)
+    labels = (f"{key}={value}" for key, value in sorted(resource.labels.items()) if not key.startswith(SYSTEM))
     facts = (
         *columns,
         *(Fact(fact.label, fact.text, page_url(*fact.ref) if fact.ref else "") for fact in reported),
         Fact("Project", resource.project),
-        Fact("Labels", ", ".join(f"{key}={value}" for key, value in sorted(resource.labels.items()))),
+        Fact("Labels", ", ".join(labels)),
     )
     return tuple(fact for fact in facts if fact.text)
-
-
-def _changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
-    """Return the most recent spec changes. A bundle's jobs have no history of their own."""
-    changes = []
-    for new, old in pairwise(generations.of(tx, resource.uid)[: MAX_CHANGES + 1]):
-        fields = tuple(
-            (d.field, _format_value(d.old), _format_value(d.new)) for d in differences(old.document, new.document)
-        )
-        changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, new.problem))
-    return tuple(changes)
-
-
-def _format_value(value: object) -> str:
-    """Format a field value, truncating it if it is long. An absent field yields an empty string."""
-    if value is None:
-        return ""
-    text = value if isinstance(value, str) else canonical(value)
-    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"
 
 
 def _report_section(section: Section, project: str) -> ReportSection:
@@ -250,7 +239,7 @@ def _report_section(section: Section, project: str) -> ReportSection:
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
     header = tuple(next(rows)) if section.has_header else ()
     cells = tuple(tuple(_cell(text, project) for text in row) for row in rows)
-    return ReportSection(section.id, section.title, cells, "", header)
+    return ReportSection(section.id, section.title, cells, "", header, section.id in INTERNAL_SECTIONS)
 
 
 def _cell(text: str, project: str) -> Cell:

@@ -41,6 +41,7 @@ STATIC = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "im
 HOME = "/ui"
 NAVIGATION = (
     ("", "Overview"),
+    ("bundles", "Bundles"),
     ("jobs", "Jobs"),
     ("fleet", "Fleet"),
     ("moves", "Moves"),
@@ -183,6 +184,8 @@ def page_url(kind: str, name: str, project: str = "") -> str:
 def format_code(text: str) -> Markup:
     """Render the backtick-quoted commands in `text` as <code> elements."""
     parts = [escape(escape_invisible(part)) for part in text.split("`")]
+    if len(parts) % 2 == 0:  # an unpaired backtick is just a character
+        parts[-2:] = [Markup("`").join(parts[-2:])]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if index % 2 else part for index, part in enumerate(parts)
     )

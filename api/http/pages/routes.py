@@ -25,7 +25,9 @@ from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview, resources
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
+from rmctl.api.http.pages.parts.usage_graphs import usage_graphs
 from rmctl.api.http.pages.render import HOME
+from rmctl.api.http.pages.rollout_actions import ROLLOUT_ACTIONS
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.pages.search import BadSearch
@@ -63,6 +65,7 @@ HTML_ONLY_FIELDS = (
     "owned_title",
 )
 """Fields omitted from a page's JSON form: links, charts, display text and index internals."""
+RESOURCE_ACTIONS = {**ROLLOUT_ACTIONS, **ACTIONS}
 T = TypeVar("T")
 Read = Callable[[Tx, StatusSnapshot], T]
 
@@ -154,9 +157,12 @@ class Pages:
 
         def read(tx: Tx, statuses: StatusSnapshot) -> Detail:
             resource = stored.get(tx, ref)
-            if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
+            if not isinstance(resource, Job):
                 return detail(tx, statuses, resource, None, columns)
-            return detail(tx, statuses, resource, self._services.explain(tx, resource))
+            is_pending = resource.status.phase == "pending" and not resource.deleting
+            page = detail(tx, statuses, resource, self._services.explain(tx, resource) if is_pending else None)
+            points = self._services.usage_history.points(nodes.list_instances(tx, uid=resource.uid))
+            return page._replace(usage=usage_graphs(resource, points, tx.now))
 
         def reported(tx: Tx) -> Hashable:
             if not presenter_class(kind.name).runs_instances:
@@ -171,7 +177,7 @@ class Pages:
         if kind is None:
             return self._error_page(request, _unknown_kind(request.path_params["kind"]))
         ref = ref_of(request, kind)
-        return await self._act(request, lambda tx: read_target(tx, ref), ACTIONS)
+        return await self._act(request, lambda tx: read_target(tx, ref), RESOURCE_ACTIONS)
 
     async def act_on_run(self, request: Request) -> Response:
         run_id, caller = request.path_params["run"], messages.caller(request)
@@ -269,7 +275,7 @@ class Pages:
             frame = {**read_frame(tx, statuses), "place": nav_entry, "caller": caller, "done": done}
             match data:
                 case Detail():
-                    frame["offered"] = available_actions(caller, Target(data.document, (), tx.now))
+                    frame["offered"] = available_actions(caller, Target(data.document, (), tx.now), RESOURCE_ACTIONS)
                 case RunDetail():
                     frame["offered"] = available_actions(
                         caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS
@@ -294,7 +300,7 @@ class Pages:
 
 def nav_entry_for(kind: Kind) -> str:
     """Return the navigation entry that a kind belongs to."""
-    return {"job": "jobs", "node": "fleet", "pool": "fleet"}.get(kind.name, "kinds")
+    return {"bundle": "bundles", "job": "jobs", "node": "fleet", "pool": "fleet"}.get(kind.name, "kinds")
 
 
 def ref_of(request: Request, kind: Kind) -> Ref:

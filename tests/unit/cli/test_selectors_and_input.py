@@ -71,10 +71,6 @@ def test_ignore_not_found_can_be_turned_off(rmctl: Rmctl, flag: str) -> None:
     assert rmctl("delete", "bundle/a", "--ignore-not-found", flag).code == 3
 
 
-def test_scale_points_to_count(rmctl: Rmctl) -> None:
-    assert "hint: to change a job's number of replicas, set its `count`" in rmctl("scale", "bundle/a").err
-
-
 def test_empty_files_are_skipped_unless_all_files_are_empty(tmp_path: Path) -> None:
     for name, text in {"a.yaml": "# kind: bundle\n", "b.yaml": "---\n# Source: b\n---\n", "c.json": ""}.items():
         (tmp_path / name).write_text(text)

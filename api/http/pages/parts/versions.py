@@ -1,0 +1,92 @@
+"""The version that each of a bundle's jobs is running, and the resource's history of specs."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from itertools import zip_longest
+from typing import NamedTuple
+
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.documents.differences import differences
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import job_display_name
+from rmctl.resources.records.images import SHORT_DIGEST
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+from rmctl.store.specs import generations
+
+MAX_VALUE_LENGTH = 300
+MAX_PROGRAM_LENGTH = 48
+
+
+class JobVersion(NamedTuple):
+    """`name` is `current`, or `new` or `previous` during a rollout. `runs` is the image or the command, if known."""
+
+    name: str
+    runs: str
+
+
+class Change(NamedTuple):
+    """A spec generation and the fields it changed, as (field, before, after)."""
+
+    generation: int
+    by: str
+    at: float
+    fields: tuple[tuple[str, str, str], ...]
+    problem: str
+    outcome: str
+    is_current: bool
+
+
+def job_versions(owner: AnyResource, children: Sequence[AnyResource]) -> tuple[JobVersion, ...]:
+    """Return the version of each child of a bundle, or nothing for other kinds."""
+    if not isinstance(owner, Bundle):
+        return ()
+    return tuple(_version(owner, job) if isinstance(job, Job) else JobVersion("", "") for job in children)
+
+
+def _version(bundle: Bundle, job: Job) -> JobVersion:
+    spec, status = job.spec, job.status
+    if status.phase == "running" and status.run_fingerprint != run_fingerprint(spec):
+        return JobVersion("previous", "")  # the spec already describes the version that comes next
+    runs = _cut(spec.image or shlex.join(spec.command or ()), MAX_PROGRAM_LENGTH)
+    runs += f" ({spec.image_digest[:SHORT_DIGEST]})" if spec.image_digest else ""
+    if job_display_name(job.name) in bundle.status.held:
+        return JobVersion("previous", runs)
+    return JobVersion("new" if spec.entry in bundle.status.rollout.groups else "current", runs)
+
+
+def list_changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
+    """Return the spec's history, newest first, unless it has never changed. A bundle's jobs have no history."""
+    history = generations.of(tx, resource.uid)
+    if len(history) < 2:
+        return ()
+    changes = []
+    for new, old in zip_longest(history, history[1:]):
+        fields = () if old is None else changed_fields(old.document, new.document)
+        is_current = new.number == resource.generation
+        problem = generations.problem(resource) if is_current else new.problem
+        outcomes = (
+            "" if new.repeats is None else f"restores generation {new.repeats}",
+            "" if new.ready_at is None or problem else "became ready",
+            "" if new.undone_at is None else f"undone by {new.undone_by}",
+        )
+        outcome = ", ".join(filter(None, outcomes))
+        changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, problem, outcome, is_current))
+    return tuple(changes)
+
+
+def changed_fields(old: Document, new: Document) -> tuple[tuple[str, str, str], ...]:
+    return tuple((d.field, _format_value(d.old), _format_value(d.new)) for d in differences(old, new))
+
+
+def _format_value(value: object) -> str:
+    """An absent field yields an empty string."""
+    return "" if value is None else _cut(value if isinstance(value, str) else canonical(value), MAX_VALUE_LENGTH)
+
+
+def _cut(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[:length]}…"

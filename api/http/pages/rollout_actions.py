@@ -1,0 +1,129 @@
+"""The actions that handle a release: undo, promote and scale. Each is confirmed with the preview that `plan` gives."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from starlette.requests import Request
+
+from rmctl.api.http.envelope import printable
+from rmctl.api.http.pages.actions import DRY_RUN, MAX_LISTED, Action, Confirmation, Field, Form, Target
+from rmctl.api.http.pages.calls import ApiResponse, call
+from rmctl.api.http.pages.parts.versions import changed_fields
+from rmctl.api.http.problems import bad_request
+from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.commands import quoted
+from rmctl.resources.names import display_ref
+from rmctl.resources.records.plan_rows import job_rows
+
+MAX_DIGITS = 9
+ROLLED_OUT_KINDS = ("bundle", "node-service")
+
+
+def _preview(message: str, plan: ApiResponse, *warnings: str) -> Confirmation:
+    items = plan.body["items"]
+    rows = [(job, ": ".join(filter(None, outcome))) for item in items for job, *outcome in job_rows(item)]
+    if len(rows) > MAX_LISTED:
+        rows[MAX_LISTED:] = [(f"{len(rows) - MAX_LISTED} more", "")]
+    planned = [text for item in items for text in item.get("warnings", ())]
+    sent = [text for text in plan.warnings if not any(text in other or other in text for other in planned)]
+    return Confirmation(message, tuple(rows), (*warnings, *sent, *planned))
+
+
+async def _request_undo(request: Request, target: Target, *, dry_run: bool) -> ApiResponse:
+    entry = {"kind": target.kind, "name": target.name, "project": target.project}
+    numbers = {"from": target.field("metadata", "generation"), "to": _number(request, "to")}
+    resource = {key: value for key, value in (entry | numbers).items() if value}
+    return await call(request, "POST", f"{ROOT}/undo", {"resources": [resource], "dryRun": dry_run})
+
+
+async def _confirm_undo(request: Request, target: Target) -> Confirmation:
+    plan = await _request_undo(request, target, dry_run=True)
+    item = plan.body["items"][0]
+    name = display_ref(item["kind"], item["name"])
+    is_target = name == target.title
+    changes = changed_fields(target.document["spec"], item["object"]["spec"]) if is_target else ()
+    return _preview(f"{name} will return to generation {item['repeats']}.", plan)._replace(changes=changes)
+
+
+async def _undo(request: Request, target: Target, _form: Form) -> str:
+    item = (await _request_undo(request, target, dry_run=False)).body["items"][0]
+    return f"{display_ref(item['kind'], item['name'])} is returning to generation {item['repeats']}."
+
+
+async def _confirm_promote(request: Request, target: Target) -> Confirmation:
+    metadata = {"name": target.name, **({"project": target.project} if target.project else {})}
+    document = {"apiVersion": "rmctl/v1", "kind": target.kind, "metadata": metadata, "spec": target.document["spec"]}
+    plan = await call(request, "POST", f"{ROOT}/plan", {"documents": [document], "fieldManager": "rmctl-pages"})
+    halt = _rollout(target).get("halt")
+    warnings = [f"The remaining jobs will get the version that has failed: {halt['message']}"] if halt else []
+    return _preview("The rollout will continue with the remaining jobs.", plan, *warnings)
+
+
+async def _promote(request: Request, target: Target, _form: Form) -> str:
+    await call(request, "POST", f"{target.path}/promote", {})
+    return f"{target.title} has been promoted."
+
+
+async def _request_scale(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> ApiResponse:
+    body = {"job": request.query_params.get("job", ""), "count": _number(request, "count")}
+    return await call(
+        request, "POST", f"{target.path}/scale", {**body, "deleteVolumes": "volumes" in form}, query=query
+    )
+
+
+async def _confirm_scale(request: Request, target: Target) -> Confirmation:
+    """Ask for the entry and its count, and then show the preview for them."""
+    counts = {entry["jobName"]: entry.get("count", 1) for entry in target.document["spec"]["jobs"]}
+    if "count" not in request.query_params:
+        fields = (Field("job", "Entry", ",".join(counts)), Field("count", "New count", "number", required=True))
+        current = ", ".join(f"{name} has count {count}" for name, count in counts.items())
+        return Confirmation(f"Currently, {current}.", fields=fields, is_query=True)
+    plan = await _request_scale(request, target, {}, DRY_RUN)
+    entry = request.query_params.get("job") or next(iter(counts))
+    message = f"The count of {entry} will change from {counts[entry]} to {_number(request, 'count')}"
+    preview = _preview(f"{message}, until the next apply sets the count in its manifest.", plan)
+    loses_data = plan.body["items"][0].get("deletesVolumes")
+    return preview._replace(fields=(Field("volumes", "Delete these volumes", "tick", True),)) if loses_data else preview
+
+
+async def _scale(request: Request, target: Target, form: Form) -> str:
+    await _request_scale(request, target, form, {})
+    return f"{target.title} is being scaled. To undo: {quoted('undo', target.ref)}."
+
+
+def _number(request: Request, name: str) -> int | None:
+    text = request.query_params.get(name)
+    if text is not None and not (text.isascii() and text.isdigit() and 0 < len(text.lstrip("0")) <= MAX_DIGITS):
+        raise bad_request(f'{name}: expected a positive integer, got "{printable(text)}"')
+    return None if text is None else int(text.lstrip("0"))
+
+
+def _rollout(target: Target) -> Document:
+    rollout = target.field("status", "rollout")
+    return rollout if isinstance(rollout, dict) else {}
+
+
+def _is_undoable(target: Target) -> bool:
+    has_changed = target.field("metadata", "generation") != 1 or bool(_rollout(target).get("groups"))
+    return target.kind in (*ROLLED_OUT_KINDS, "template") and has_changed
+
+
+def _is_promotable(target: Target) -> bool:
+    rollout = _rollout(target)
+    is_paused = (rollout.get("suspended") or {}).get("reason") == "Canary" and not rollout.get("promoted")
+    return target.kind in ROLLED_OUT_KINDS and bool(rollout.get("halt") or is_paused)
+
+
+def _release(target: Target) -> str:
+    """A failing release changes the status every few seconds, which must not invalidate the confirmation."""
+    rollout = _rollout(target)
+    return canonical([target.field("metadata", "generation"), rollout.get("target"), bool(rollout.get("halt"))])
+
+
+ROLLOUT_ACTIONS: Mapping[str, Action] = {
+    "undo": Action("Undo", "operator", _is_undoable, _confirm_undo, _undo, _release),
+    "promote": Action("Promote", "operator", _is_promotable, _confirm_promote, _promote, _release),
+    "scale": Action("Scale", "operator", lambda target: target.kind == "bundle", _confirm_scale, _scale, _release),
+}

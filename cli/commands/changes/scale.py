@@ -1,0 +1,71 @@
+"""`rmctl scale`: changes the number of jobs of one of a bundle's entries."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target, parse_job_reference
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
+from rmctl.cli.commands.apply import fits, print_plan
+from rmctl.cli.errors import UNSCHEDULABLE, UsageError
+from rmctl.cli.output.durations import parse_duration
+from rmctl.cli.output.formats import emit
+from rmctl.cli.output.terminal import out, out_lines, print_info
+from rmctl.cli.views.changes import interrupted_lines
+from rmctl.cli.views.previews import launch_lines
+
+
+def scale(
+    context: typer.Context,
+    what: Annotated[str, typer.Argument(metavar="BUNDLE/JOB", help="the entry; BUNDLE is enough if it has only one")],
+    count: Annotated[int, typer.Argument(metavar="N", help="the new count, which applies to each replica")],
+    delete_volumes: Annotated[
+        bool, typer.Option("--delete-volumes", help="allow deleting the volumes of the jobs that are removed")
+    ] = False,
+    dry_run: Annotated[
+        str, typer.Option("--dry-run", metavar="server", help="show what would change, like `rmctl plan`")
+    ] = "",
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the bundle is ready")] = False,
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = DEFAULT_TIMEOUT,
+) -> int:
+    """Set an entry's count, until the next apply sets the count in its manifest.
+
+    Exits 2 if volumes would be deleted, 6 if a dry run finds an unschedulable job, 7 on timeout, and 8 as soon as the
+    bundle is stalled.
+    """
+    session: Session = context.obj
+    timeout_seconds = parse_duration(timeout, "--timeout")
+    output_format = session.output("json", "yaml", "name")
+    if dry_run not in ("", "server"):
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
+    name, _role, entry = parse_job_reference(what, None)
+    bundle = Target(BUNDLE, name)
+    response = session.client.send(
+        "POST",
+        f"{paths.item(bundle, session.project)}/scale",
+        {"job": entry, "count": count, "deleteVolumes": delete_volumes},
+        query={"dryRun": "All"} if dry_run else {},
+    )
+    (item,) = response["items"]
+    if output_format in ("json", "yaml"):
+        emit({key: response[key] for key in response if key != "apiVersion"}, output_format)
+    elif output_format:
+        out(str(bundle))
+    elif dry_run:
+        print_plan([item])
+        out_lines(launch_lines(response))
+    elif item["outcome"] == "unchanged":
+        out(f"{bundle} unchanged")
+    else:
+        out_lines([f"{bundle} scaled: {entry or 'its entry'} has count {count}", *interrupted_lines(item)])
+        print_info("To keep this count, also set it in the manifest: the next apply uses the count in the file.")
+    if dry_run:
+        return 0 if fits(item) else UNSCHEDULABLE
+    if wait:
+        await_ready(session, [bundle], timeout_seconds)
+    return 0

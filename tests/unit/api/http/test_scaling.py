@@ -1,0 +1,78 @@
+"""Scaling an entry changes its count and nothing else."""
+
+import pytest
+
+from rmctl.resources.kinds.rollout import Halt
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from tests.support.builders import a_bundle, a_job_entry, a_job_spec
+from tests.support.http_serving import API, a_document, serving
+from tests.support.page_fleet import put
+
+SHOP = Ref("bundle", "shop", "default")
+
+
+def a_shop(**web):
+    return a_document(name="shop", spec=a_bundle(a_job_entry("web", count=2, **web), a_job_entry("db")))
+
+
+@pytest.fixture
+def served():
+    with serving() as server:
+        server.put_pool()
+        server.apply(a_shop()).raise_for_status()
+        yield server
+
+
+def scale(served, body, **query):
+    return served.client.post(f"{API}/bundles/shop/scale", json=body, params=query)
+
+
+def counts(served):
+    return [entry.get("count") for entry in served.get("bundles/shop")["spec"]["jobs"]]
+
+
+def test_the_count_holds_until_the_next_apply(served):
+    assert scale(served, {"job": "web", "count": 5}, dryRun="All").json()["kind"] == "Plan"
+    assert counts(served) == [2, None]
+    assert scale(served, {"job": "web", "count": 5}).json()["items"][0]["outcome"] == "configured"
+    assert scale(served, {"job": "db", "count": 1}).json()["items"][0]["outcome"] == "unchanged"
+    assert counts(served) == [5, None]
+    served.apply(a_shop()).raise_for_status()
+    assert counts(served) == [2, None]
+
+
+def test_bad_requests_name_the_problem_and_change_nothing(served):
+    cases = {
+        'has no entry "web-2"; its entries are web, db': {"job": "web-2", "count": 3},
+        "has several entries, so one must be named": {"count": 3},
+        "count: expected an integer of at least 1, got 0": {"job": "web", "count": 0},
+        'count: expected an integer of at least 1, got "3"': {"job": "web", "count": "3"},
+        "must be <= 64, got 65": {"job": "web", "count": 65},
+        "no fields other than job, count, deleteVolumes": {"job": "web", "replicas": 3},
+    }
+    messages = {text: scale(served, body).json()["message"] for text, body in cases.items()}
+    assert {text: message for text, message in messages.items() if text not in message} == {}
+    assert counts(served) == [2, None]
+
+
+def test_scaling_down_deletes_volumes_only_on_request(served):
+    container = {"image": "app:1", "container": {"volumes": {"/data": "data"}}}
+    served.apply(a_shop(**container)).raise_for_status()
+    job, spec = Ref("job", "shop.primary.web-2", "default"), a_job_spec("web-2", bundle="shop", **container)
+    served.store.write(lambda tx: put(tx, job, spec, owner=resources.get(tx, SHOP).uid, phase="running", node="n1"))
+    refused = scale(served, {"job": "web", "count": 1})
+    assert (refused.status_code, "would delete volumes: data of shop/primary/web-2" in refused.text) == (400, True)
+    assert counts(served) == [2, None]
+    scale(served, {"job": "web", "count": 1, "deleteVolumes": True}).raise_for_status()
+    assert counts(served) == [1, None]
+
+
+def test_scaling_up_during_a_halt_warns_of_the_failed_version(served):
+    def halt(tx):
+        bundle = resources.get(tx, SHOP)
+        rollout = bundle.status.rollout.model_copy(update={"halt": Halt(reason="Failed", job="web", message="exit 1")})
+        resources.replace_status(tx, bundle, bundle.status.model_copy(update={"rollout": rollout}))
+
+    served.store.write(halt)
+    assert "the new jobs get the version that failed" in scale(served, {"job": "web", "count": 3}).headers["warning"]
