@@ -21,7 +21,7 @@ from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import describe_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.commands import command, quoted
+from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.names import Ref
 from rmctl.resources.records.messages import shortened
@@ -100,6 +100,6 @@ def _read_request(body: Any) -> ScaleRequest:
     if not isinstance(job, str) or not isinstance(delete_volumes, bool):
         raise bad_request("expected a string for job, and true or false for deleteVolumes")
     if not isinstance(count, int) or isinstance(count, bool) or count < 1:
-        hint = f"to stop jobs instead, see {command('stop --help')}" if count == 0 else ""
+        hint = "to run no jobs, use `rmctl stop` instead" if count == 0 else ""
         raise bad_request(f"count: expected an integer of at least 1, got {shortened(canonical(count))}", hint=hint)
     return ScaleRequest(job, count, delete_volumes)

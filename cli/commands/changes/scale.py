@@ -62,7 +62,8 @@ def scale(
     elif item["outcome"] == "unchanged":
         out(f"{bundle} unchanged")
     else:
-        out_lines([f"{bundle} scaled: {entry or 'its entry'} has count {count}", *interrupted_lines(item)])
+        entry = entry or item["object"]["spec"]["jobs"][0]["jobName"]
+        out_lines([f"{bundle} scaled: {entry} has count {count}", *interrupted_lines(item)])
         print_info("To keep this count, also set it in the manifest: the next apply uses the count in the file.")
     if dry_run:
         return 0 if fits(item) else UNSCHEDULABLE
