@@ -452,10 +452,12 @@ class Move(Frozen):
     """Why the move is waiting, was aborted, or was lost."""
     ready: bool = False
     """Whether the new instance is ready, so that the old one can stop."""
+    position_stored: bool = False
+    """With `handover`, whether the old instance has paused and reported its position."""
     refused: tuple[str, ...] = ()
     """The migrations that were rejected because this move was in progress."""
     fingerprint: str = ""
-    """For an update with `overlap`, the run fingerprint of the new instance."""
+    """For an update, the run fingerprint of the new instance."""
 
     @property
     def is_replacement(self) -> bool:
@@ -496,6 +498,7 @@ DeferralReason = Literal[
     "RunningToCompletion",
     "NoFit",
     "NoImage",
+    "NoProgram",
     "NoSecret",
     "Pulling",
     "Reloading",
@@ -505,6 +508,7 @@ DeferralReason = Literal[
     "ReplacementFailed",
     "WaitingForJob",
     "DependencyFailed",
+    "WaitingForNode",
 ]
 
 
@@ -515,15 +519,16 @@ class Deferral(Frozen):
     """The operation that is postponed."""
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
-    `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoSecret`: the new instance would be
-    unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress. `FilesRefused`,
-    `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not met."""
+    `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoProgram`, `NoSecret`: the new
+    instance would be unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress.
+    `FilesRefused`, `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not
+    met. `WaitingForNode`: an older instance may still be running on a disconnected node."""
     message: str
     """A human-readable explanation, with a suggested fix."""
 
 
 class FailedReplacement(Frozen):
-    """An update with `overlap` whose new instance failed. It is not retried while the old instance is running."""
+    """An update by a move whose new instance failed. It is not retried while the old instance is running."""
 
     fingerprint: str
     """The run fingerprint of the spec that failed."""
