@@ -19,7 +19,15 @@ from rmctl.resources.records.progress import QUEUED
 
 STALLED_REASONS = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
-NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", "DependencyBlocked")
+NEEDS_OPERATOR_REASONS = (
+    "DataLost",
+    "NoProgram",
+    "NoImage",
+    "NotShared",
+    "FilesRefused",
+    "DependencyBlocked",
+    "OutputPaused",
+)
 """Reasons that mean a job needs operator action. The job resumes automatically once the problem is fixed."""
 REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused", QUEUED)
 """Job reasons that propagate to the bundle, most severe first."""
@@ -140,6 +148,9 @@ def _failed_runs(jobs: Sequence[Job]) -> str:
 def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
     breaks = reason == "CrashLooping" and any(map(_next_exit_breaks, jobs))
     text = "; one more exit will break the bundle" if breaks else ""
+    if reason == "OutputPaused":
+        paused = ((job, ready_of(job)) for job in jobs if _reason(job) == reason)
+        text += "".join(f"; {job_display_name(job)} {ready.message}" for job, ready in paused if ready)
     if reason in ("NoFit", QUEUED) and plan.progress and not plan.backup_problem:
         text += f"; {plan.progress}"
     if plan.backup_problem:
