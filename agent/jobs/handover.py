@@ -27,7 +27,6 @@ from rmctl.agent.errors import (
     INVALID_RESPONSE,
     MOVE_OVER,
     NO_RESPONSE,
-    NOT_CONNECTED,
     NOT_READY,
     NOT_RUNNING,
 )
@@ -37,6 +36,7 @@ from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect import NOT_CONNECTED
 
 RESPONSE_TIMEOUT_SECONDS = 15.0
 """How long a command waits for the job to respond. The server's timeout for the agent is slightly longer."""

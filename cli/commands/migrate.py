@@ -31,6 +31,7 @@ from rmctl.cli.views.wire import (
     time_of_day,
     title,
 )
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import NOT_READY
 
@@ -127,7 +128,7 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
         return INTERRUPTED
     evicted = migration["spec"].get("force") and status(migration).get("evicted")
     if not evicted:
-        _raise_if_failed(migration)
+        _raise_if_failed(session, migration)
     if output_format:
         emit(migration, output_format)
     elif evicted:
@@ -170,7 +171,7 @@ def _new_lines(migration: Document, printed: set[tuple[str, str]]) -> Iterator[s
             yield safe(f"{time_of_day(phase.get('startedAt'))}  {name:<14}  {text}".rstrip())
 
 
-def _raise_if_failed(migration: Document) -> None:
+def _raise_if_failed(session: Session, migration: Document) -> None:
     """Raise UnschedulableError or Stalled if the job did not move, or is not ready on its new node."""
     migration_status = status(migration)
     job, reason = f"job/{migration['spec']['job']}", str(migration_status.get("reason") or "no reason was recorded")
@@ -180,11 +181,29 @@ def _raise_if_failed(migration: Document) -> None:
     if migration_status.get("outcome") == "lost":
         raise Stalled(f"{job} is being rescheduled because its migration failed: {reason}", hint=f"rmctl why {job}")
     if migration_status.get("outcome") == "aborted":
-        is_on_source = migration_status.get("sourceNode") and not migration_status.get("evicted")
-        outcome = f"{job} remains on {migration_status['sourceNode']}" if is_on_source else f"{job} was not moved"
+        source = _remaining_node(migration)
+        outcome = f"{job} remains on {source}" if source else f"{job} was not moved"
+        if paused := _describe_pause(session, migration):
+            raise Stalled(
+                f"{job} was not moved: {reason}. It {paused}", hint=command("why", job, project=session.project)
+            )
         if _placement_timed_out(migration):
             raise UnschedulableError(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
         raise Stalled(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
+
+
+def _remaining_node(migration: Document) -> str:
+    """Return the node on which an aborted migration left the job running, or an empty string."""
+    outcome = status(migration)
+    return "" if outcome.get("evicted") or outcome.get("sourceEnded") else str(outcome.get("sourceNode") or "")
+
+
+def _describe_pause(session: Session, migration: Document) -> str:
+    """Return the job's Ready message if an aborted handover has left its output paused, or an empty string."""
+    if all(phase.get("name") != "cutover" for phase in status(migration).get("phases") or ()):
+        return ""
+    state = ready(fetch(session, jobs([migration["spec"]["job"]])[0]))
+    return state.message if state.reason == "OutputPaused" else ""
 
 
 def _placement_timed_out(migration: Document) -> bool:
@@ -216,8 +235,9 @@ def abort(
     if output_format:
         emit(migration, output_format)
     else:
-        source = status(migration).get("sourceNode")
-        outcome = f": job/{migration['spec']['job']} remains on {source}" if source else ""
+        source = _remaining_node(migration)
+        state = _describe_pause(session, migration) or f"remains on {source}"
+        outcome = f": job/{migration['spec']['job']} {state}" if source else ""
         out(safe(f"{target} aborted{outcome}"))
     return 0
 

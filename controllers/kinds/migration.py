@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
-from rmctl.controllers.workloads.move_phases import is_committed
+from rmctl.controllers.workloads.move_phases import is_irreversible
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
@@ -76,7 +76,8 @@ def _mirror_status(migration: Migration, job: Job | None, now: float) -> Migrati
     if move is not None and move.migration == migration.name:
         last = job.status.last_exit
         evicted = last is not None and last.cause == "evicted" and last.at >= whole_milliseconds(migration.created_at)
-        return _of_move(previous, job, move).model_copy(update={"evicted": evicted and move.phase == "aborted"})
+        ended = {"evicted": evicted, "source_ended": move.source not in ("", job.status.instance_id)}
+        return _of_move(previous, job, move).model_copy(update=ended if move.phase == "aborted" else {})
     if move is not None and migration.name in move.refused:
         return _ended(
             previous, "aborted", f"{ALREADY_MOVING}: migration/{move.migration} is already moving this job", now
@@ -114,6 +115,7 @@ def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus
             ),
             "outcome": move.phase if move.is_finished else None,
             "reason": move.reason,
+            "position_stored": move.position_stored,
         }
     )
 
@@ -127,13 +129,16 @@ def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condi
     yield condition("Ready", phase == "done", phase[0].upper() + phase[1:], message)
     if status.is_finished:
         yield condition("Abortable", False, "Finished", "the move has finished")
-    elif status.strategy is not None and is_committed(status.strategy, phase):
-        why = f"the old instance on {status.source_node} has been asked to stop, so the move must run to completion"
+    elif is_irreversible(status):
+        step = "has reported its position" if phase == "cutover" else "has been asked to stop"
+        why = f"the old instance on {status.source_node} {step}, so the move must run to completion"
         yield condition("Abortable", False, "PastPointOfNoReturn", why)
     else:
         yield condition("Abortable", True, "BeforePointOfNoReturn", "the old instance is still serving")
     if status.evicted:
         yield condition("Stalled", True, "Aborted", f"{message}; the job has left {status.source_node}")
+    elif status.source_ended:
+        yield condition("Stalled", True, "Aborted", f"{message}; the job is no longer running on {status.source_node}")
     elif phase in ("aborted", "lost"):
         retry = f"Run `rmctl migrate {migration.spec.job}` to retry"
         consequence = "the job stays on its node" if phase == "aborted" else "the job will be rescheduled automatically"

@@ -1,7 +1,8 @@
 """The state machine for moves, which maps the state of both instances to the next phase and the agent commands.
 
 The `stoppingSource` phase is the point of no return. Before it, the old instance (the source) keeps serving whatever
-happens. After it, the move can only go forward. Three rules prevent a job from running twice:
+happens. After it, the move can only go forward. So does a handover once the source's position is stored, unless its
+target fails or times out. Three rules prevent a job from running twice:
 
 - An instance counts as ended only if its agent reports that, or if its node is lost and `onDisconnect` allows it.
 - After a failed move, nothing starts until both instances have ended.
@@ -12,8 +13,8 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from rmctl.resources.kinds.job import MovePhase
-from rmctl.resources.kinds.migration import Strategy
+from rmctl.resources.kinds.job import Move, MovePhase
+from rmctl.resources.kinds.migration import MigrationStatus, Strategy
 from rmctl.resources.records.messages import NOT_READY
 
 TargetState = Literal["none", "ordered", "prepared", "runs", "ready", "offers", "applied", "over"]
@@ -34,7 +35,7 @@ class MoveState(NamedTuple):
     source_over: bool = False
     target: TargetState = "none"
     paused: bool = False
-    """True if the source has paused its output and reported its position."""
+    """True if the source has paused its output and reported its position, and the target has not rejected it."""
     booting: bool = False
     """True if the target's cloud instance is still being launched."""
     late: bool = False
@@ -50,6 +51,11 @@ def has_had_turn(phase: MovePhase) -> bool:
 def is_committed(strategy: str, phase: str) -> bool:
     """Return True if the source has been sent a stop command, after which the move cannot be aborted."""
     return phase == "stoppingSource" or (strategy == "stopThenStart" and phase == "startingTarget")
+
+
+def is_irreversible(move: Move | MigrationStatus) -> bool:
+    """Return True if it is too late to request an abort of an unfinished move."""
+    return move.position_stored or is_committed(move.strategy or "", move.phase)
 
 
 def next_phase(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[MovePhase, str]:
@@ -74,10 +80,12 @@ def _before_commit(strategy: Strategy, phase: MovePhase, state: MoveState) -> tu
     if state.source_over:
         if target_ready and strategy != "stopThenStart":
             return "done", "the old instance ended first"
+        if state.paused and state.target != "over":
+            return "stoppingSource", ""
         return "aborted", "the old instance ended first"
     if state.target == "over":
         return "aborted", "the new instance ended"
-    if state.abort and not (target_ready and strategy == "handover"):  # aborting would duplicate output
+    if state.abort and not state.paused:  # the target may have taken over, so aborting could duplicate output
         return "aborted", state.abort
     if target_ready:
         return "stoppingSource", ""
@@ -112,6 +120,8 @@ def _while_source_stops(strategy: Strategy, state: MoveState) -> tuple[MovePhase
         )
     if state.target == "over":
         return "lost", "both instances ended"
+    if strategy == "handover" and state.target != "applied":
+        return ("lost", "the new instance did not take over in time") if state.late else ("stoppingSource", "")
     return ("startingTarget", "") if strategy == "stopThenStart" else ("done", "")
 
 
@@ -126,6 +136,8 @@ def commands_for(
             return frozenset({"begin"} if strategy == "stopThenStart" else {"start"})
         case "cutover":
             return frozenset({"pause", "apply"} if state.paused else {"pause"})
+        case "stoppingSource" if state.paused:
+            return frozenset({"stop source", "apply"})
         case "stoppingSource" | "done":
             return frozenset({"stop source"})
         case "aborted":

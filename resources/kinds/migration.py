@@ -97,6 +97,10 @@ class MigrationStatus(Status):
     are gone, and the job restarts from scratch."""
     reason: str = ""
     """Why the migration is waiting, was aborted, or was lost."""
+    position_stored: bool = False
+    """With `handover`, whether the old instance has paused and reported its position. It is then too late to abort."""
+    source_ended: bool = False
+    """Whether the old instance had ended when the move was aborted."""
     evicted: bool = False
     """Whether the job was evicted instead of moved, which is what `force` does to a run-to-completion job."""
 

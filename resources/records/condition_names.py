@@ -22,5 +22,6 @@ CONDITION_NAMES = frozenset(
     CatalogDegraded LookupFailed NoMatchingTypes TasksFailed
     Complete TimeLimit DependencyFailed WaitingForJob GangFailed WaitingForGang WaitingForReservation
     DependencyBlocked ProjectLimit Queued
+    OutputPaused WaitingForNode
     """.split()
 )

@@ -28,6 +28,8 @@ NOT_ALLOWED = "JOB_REJECTED_NOT_ALLOWED"
 """The job needs a permission that the agent does not grant."""
 UNSUPPORTED = "UNSUPPORTED"
 """The driver or agent does not support the effect."""
+NOT_CONNECTED = "HANDOVER_NOT_CONNECTED"
+"""The job cannot hand over its output, because it has never connected to its socket."""
 NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
 """Start errors caused by something that is missing on this node but may exist on others."""
 ROUTINE_KINDS = frozenset({"StartSlots", "RunTasks"})

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
+from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.store.capacity import ledger, move_slots
@@ -41,6 +42,9 @@ class MoveLaws:
 
     def written(self, job: Job) -> None:
         self._check_co_location(job)
+        for agent in self._world.nodes:
+            if (process := agent.machine.processes.get(job.status.instance_id or "")) is not None:
+                self.check_paused(process)
         move = job.status.move
         if move is not None and move.target is not None:
             self.pairs[move.target] = Pair(move.source, move.target, move.strategy)
@@ -48,6 +52,14 @@ class MoveLaws:
             lost = not exists or self._world.watcher.is_lost(move.target_node)
             if move.reason.startswith(ENDED) and not lost and move.target not in self.ended:
                 self._world.fail(f"{job.ref} abandons {move.target}, which has not exited")
+
+    def check_paused(self, process: Process) -> None:
+        """A job is never Ready while a handover holds back its instance's output."""
+        job = self._world.watcher.jobs.get(process.facts.uid)
+        if job is None or job.status.instance_id != process.facts.id or not process.running:
+            return
+        if process.output.is_held and is_serving(job):
+            self._world.fail(f"{job.ref} is ready, but the output of {process.facts.id} is paused")
 
     def _check_co_location(self, job: Job) -> None:
         """A job never leaves a node without its co-located jobs."""

@@ -39,6 +39,11 @@ class Output:
         self._connections = 0
         self._changed = machine.world.scheduler.signal()
 
+    @property
+    def is_held(self) -> bool:
+        """Whether the agent has told the job to pause, or is still waiting for it to take over."""
+        return bool(self.paused_by) or not self._took_over
+
     def begin(self) -> None:
         """Handle process startup. A handover target waits for instructions before it produces output."""
         if self._took_over:
@@ -61,6 +66,7 @@ class Output:
             return Rejected(f"move {move} is over", MOVE_OVER)
         if move != self.paused_by:
             self.paused_by, self._position = move, None
+            self._machine.world.watcher.moves.check_paused(self._process)
             self._instruct()
         self._wait(lambda: self.paused_by != move or self._position is not None)
         if not self._process.running:

@@ -45,7 +45,8 @@ class MigrationPresenter(Presenter[Migration]):
             case "done":
                 return f"moved {job}{route} in {self._duration}."
             case "aborted":
-                return f"did not move {job}{f', which stayed on {source}' if source else ''}: {reason}."
+                stayed = f", which stayed on {source}" if source and not status.source_ended else ""
+                return f"did not move {job}{stayed}: {reason}."
             case "lost":
                 return f"did not move {job}, which was rescheduled: {reason}."
             case None:

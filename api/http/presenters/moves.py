@@ -8,7 +8,7 @@ from rmctl.api.http.presenters.base import joined
 from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
 from rmctl.api.http.presenters.report import Link, Row, Section
-from rmctl.controllers.workloads.move_phases import is_committed
+from rmctl.controllers.workloads.move_phases import is_committed, is_irreversible
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
@@ -47,7 +47,7 @@ def next_steps(migration: Migration) -> tuple[str, ...]:
     if status.is_finished:
         return (f"rmctl why job/{job}", f"rmctl migrate {job}")
     watch = f"rmctl get {migration.ref} -w"
-    if status.phases and is_committed(_strategy(status), status.phases[-1].name):
+    if is_irreversible(status):
         return (watch,)
     return (watch, f"rmctl migration abort {migration.name} --reason TEXT")
 

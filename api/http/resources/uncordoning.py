@@ -11,7 +11,7 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
 from rmctl.api.http.resources.references import References
 from rmctl.controllers.fleet import drains
-from rmctl.controllers.workloads.move_phases import has_had_turn, is_committed
+from rmctl.controllers.workloads.move_phases import has_had_turn, is_irreversible
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
@@ -115,7 +115,7 @@ def _migration_outcome(drain: Drain, job: Ref, move: Migration, *, abort_moves: 
         if from_drain or abort_moves:
             return Outcome(job, f"stays on {node}: its move had not started", move)
         return Outcome(job, f"will still move, as requested by {move.ref}")
-    past_return = status.strategy is not None and is_committed(status.strategy, status.phase)
+    past_return = is_irreversible(status)
     if abort_moves and not past_return:
         return Outcome(job, f"stays on {node}: its move to {status.target_node} was aborted", move)
     return Outcome(job, f"is still moving to {status.target_node}: its move has already started")

@@ -16,6 +16,7 @@ from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.disruption import Urgency
+from rmctl.controllers.workloads.move_phases import is_irreversible
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.kinds.migration import Migration
@@ -181,7 +182,7 @@ def _remaining_job(
     node, job, move = context.drain.spec.node, observed.job, observed.active_migration
     if job is None or job.deleting:
         return jobs.entry(observed, "stuck", f"is being deleted and is stopping on {node}")
-    if context.ends_jobs and not (move is not None and jobs.is_irreversible(move)):
+    if context.ends_jobs and not (move is not None and is_irreversible(move.status)):
         return jobs.evicted_job(observed)
     if move is not None and observed.arrives_at(node):
         return jobs.entry(

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from rmctl.controllers.runtime.decision import Apply
 from rmctl.controllers.workloads.disruption import Budget, is_running_to_completion
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job
@@ -104,10 +103,6 @@ def moving_job(observed: ObservedJob, move: Migration) -> DrainedJob:
     reason = "is waiting for its turn" if ready is None else ready.message
     stuck = move.status.phase == "placing" and bool(move.status.reason)
     return entry(observed, "stuck" if stuck else "migrating", reason, move.name)
-
-
-def is_irreversible(move: Migration) -> bool:
-    return move.status.strategy is not None and is_committed(move.status.strategy, move.status.phase)
 
 
 def name_of(observed: ObservedJob) -> str:

@@ -18,7 +18,7 @@ from rmctl.controllers.kinds.job import (
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
-from rmctl.controllers.kinds.job.moves import colocation
+from rmctl.controllers.kinds.job.moves import colocation, paused_output
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -215,6 +215,8 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     silent = silent_condition(
         builder, allocation.instance, allocation.node, "is running on" if is_running else "is starting on"
     )
+    if is_running and silent is None and (paused := paused_output.report(builder, allocation.node)) is not None:
+        return paused
     return builder.report(silent or _ready(builder.job, row, allocation.node), placed_on=allocation.node)
 
 

@@ -11,7 +11,7 @@ import math
 from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
+from rmctl.controllers.kinds.job.effects import HANDOVER, PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
@@ -22,12 +22,14 @@ from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, JobSpec, Refusal
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.model import updated
-from rmctl.resources.records.effect import CANCELLED, EffectRecord
+from rmctl.resources.records.effect import CANCELLED, NOT_CONNECTED, UNSUPPORTED, EffectRecord
+from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
 
@@ -38,6 +40,11 @@ STALLED_REASONS: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "Repla
 RETRY_SECONDS = 30.0
 SECRET_RETRY_SECONDS = 5.0
 READY_REASON: dict[DeferralReason, str] = {"Pulling": "Starting", "Moving": "Stopping"}
+REPLACEMENT_GOALS: dict[Strategy, str] = {
+    "stopThenStart": "be prepared",
+    "overlap": "be ready",
+    "handover": "take over",
+}
 OUTDATED_PART: dict[DisruptionCause, str] = {"reload": "files", "addresses": "addresses"}
 
 
@@ -54,6 +61,8 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         return permits.wait(builder, request.cause, verdict)
     if (deferred := after.defer_update(builder, request.cause)) is not None:
         return deferred
+    if builder.active_move is not None and builder.active_move.is_replacement:
+        return _await_replacement(builder, request.cause)
     if _has_instance_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
             waiting = builder.deferring(request.cause, "NoSecret", problem)
@@ -64,7 +73,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         if builder.status.deferred is not None:
             return builder
     builder, granted = permits.acquire(builder, request)
-    return _begin_run(builder, node) if granted else builder
+    return _begin_run(_warn_of_lost_position(builder), node) if granted else builder
 
 
 def _request(builder: DecisionBuilder) -> Request:
@@ -96,22 +105,21 @@ def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
 def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
     """Update the job by moving it, so that the old instance keeps running until the new one is ready or prepared.
 
-    This applies with `migrationStrategy: overlap`, or if the new instance has to wait for a node to boot. Return None
-    if the old instance should stop before the new one is scheduled.
+    This applies with the strategies `overlap` and `handover`, or if the new instance has to wait for a node to boot.
+    Return None if the old instance should stop before the new one is scheduled.
     """
-    spec, move = builder.job.spec, builder.status.move
-    strategy: Strategy = "overlap" if spec.migration_strategy == "overlap" else "stopThenStart"
+    spec, move, strategy = builder.job.spec, builder.status.move, _strategy(builder)
     if move is None or move.is_finished:
         if spec.co_locate_with or spec.node_service or request.urgency >= Urgency.IMMEDIATE:
             return None
-        if strategy != "overlap" and not _needs_launch(builder):
+        if strategy == "stopThenStart" and not _needs_launch(builder):
             return None
         failed = builder.status.failed_replacement
         if failed is not None and failed.fingerprint == run_fingerprint(spec):
-            return builder.deferring(request.cause, "ReplacementFailed", failed.reason)
+            return builder.deferring(request.cause, "ReplacementFailed", failed.reason + _forcing_hint(builder))
         if not permits.is_ready(builder):
             return None
-        verdict = permits.check(builder, changed(request, overlap=strategy == "overlap"))
+        verdict = permits.check(builder, changed(request, overlap=strategy != "stopThenStart"))
         if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
             return permits.wait(builder, request.cause, verdict)
     if move is None:
@@ -119,10 +127,39 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
         if begun is None:
             return None
         builder = moves.advance(begun)
+    return _await_replacement(builder, request.cause)
+
+
+def _strategy(builder: DecisionBuilder) -> Strategy:
+    """Return the strategy for the update. An instance that does not use its socket has no position to hand over."""
+    is_mute = any(pause.code in (NOT_CONNECTED, UNSUPPORTED) for pause in _rejected_pauses(builder))
+    strategy = builder.job.spec.migration_strategy
+    return "stopThenStart" if strategy == "handover" and is_mute else strategy
+
+
+def _rejected_pauses(builder: DecisionBuilder) -> list[EffectRecord]:
+    pauses = (record for record in builder.view.effects.values() if record.kind == HANDOVER["pause"])
+    return [pause for pause in pauses if pause.state == "rejected" and pause.request["instance"] == builder.wanted]
+
+
+def _forcing_hint(builder: DecisionBuilder) -> str:
+    """Return the way out if the old instance fails to pause, which no other version of the spec would fix."""
+    restart = quoted("restart", Name(builder.job.ref))
+    return f". To update it without its position, run {restart}" if _rejected_pauses(builder) else ""
+
+
+def _await_replacement(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
     if builder.status.deferred is not None or not builder.outdated:
         return builder
-    state = "ready" if strategy == "overlap" else "prepared"
-    return builder.deferring(request.cause, "Replacing", f"waiting for the new instance to be {state}")
+    goal = REPLACEMENT_GOALS[_strategy(builder)]
+    return builder.deferring(cause, "Replacing", f"waiting for the new instance to {goal}")
+
+
+def _warn_of_lost_position(builder: DecisionBuilder) -> DecisionBuilder:
+    if _strategy(builder) != "handover" or not _has_instance_to_keep(builder):
+        return builder
+    warning = "is restarting without a handover, so its output will pause and its position will be lost"
+    return builder.adding(events=(Event("JobUpdated", warning, "Warning"),))
 
 
 def _needs_launch(builder: DecisionBuilder) -> bool:
@@ -293,7 +330,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(kept=False) if status.kept else builder
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
-    if deferred.reason in STALLED_REASONS:
+    if deferred.reason in STALLED_REASONS and all(existing.type != "Stalled" for existing in conditions):
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
     return builder.with_status(conditions=conditions, kept=is_serving).requeue_at(builder.now + RETRY_SECONDS)
 

@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.cli.commands import migrate
 from tests.support.cli_moves import ORDER, a_migration
-from tests.support.cli_objects import a_running_job
+from tests.support.cli_objects import a_job, a_running_job
 from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Request, Response, status
 
@@ -104,6 +104,19 @@ def test_a_failed_migration_prints_the_reason_and_exits_with_8(
     assert (result.code, result.out) == (8, "")
     assert f"rmctl: error: job/{JOB} {line}" in result.err.splitlines()
     assert result.err.splitlines()[-1].startswith("hint: rmctl why ")
+
+
+def test_an_aborted_handover_reports_the_paused_output(fleet: FakeApi, rmctl: Rmctl) -> None:
+    paused = "is running on node-a, but its output is paused until node-b returns"
+    fleet.lists("jobs", a_job(JOB, ("False", "OutputPaused", paused)))
+    serve_outcome(fleet, "pending", "placing", "cutover", "aborted", reason="timed out")
+    result = rmctl("migrate", JOB)
+    assert (result.code, f"job/{JOB} was not moved: timed out. It {paused}\n" in result.err) == (8, True)
+
+
+def test_a_job_whose_old_instance_ended_is_not_said_to_remain(fleet: FakeApi, rmctl: Rmctl) -> None:
+    serve_outcome(fleet, "pending", "placing", "aborted", reason="the old instance ended first", sourceEnded=True)
+    assert f"job/{JOB} was not moved: the old instance ended first\n" in rmctl("migrate", JOB).err
 
 
 def test_a_validation_error_names_the_flag(fleet: FakeApi, rmctl: Rmctl) -> None:

@@ -1,4 +1,4 @@
-"""Moves a job to another node, for a migration or for an update with `overlap`.
+"""Moves a job to another node, for a migration or for an update.
 
 The move's entire state is stored in the job's status. `advance` runs at the start of each reconcile and steps through
 the phases in `move_phases` as far as it can. Once the old instance (the source) is to be stopped, the new one (the
@@ -68,13 +68,13 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
         builder = move_start.find_target(builder)
     if move_record.phase_of(builder) in ("pending", "placing"):
         return builder
-    return _advance_phases(dependency_wait.pace_move(builder))
+    return _advance_phases(_record_position(dependency_wait.pace_move(builder)))
 
 
 def is_past_point_of_no_return(builder: DecisionBuilder) -> bool:
-    """Return True if the move is active and its old instance has been told to stop."""
+    """Return True if the move is active, and its old instance has been told to stop or has reported its position."""
     move = builder.active_move
-    return move is not None and move_phases.is_committed(move.strategy, move.phase)
+    return move is not None and move_phases.is_irreversible(move)
 
 
 def is_between_instances(builder: DecisionBuilder) -> bool:
@@ -145,6 +145,20 @@ def _as_moving(ready: Condition, progress: str) -> Condition:
     return condition("Ready", True, "Moving", f"{ready.message}, and {progress}")
 
 
+def _record_position(builder: DecisionBuilder) -> DecisionBuilder:
+    """Record that the source has paused. The target then gets the whole timeout, however long the pause took."""
+    move = builder.active_move
+    if move is None or move.phase != "cutover" or move.position_stored or _step_state(builder, "pause") != "applied":
+        return builder
+    return move_record.restart_timeout(move_record.with_fields(builder, position_stored=True))
+
+
+def _step_state(builder: DecisionBuilder, step: str) -> str:
+    """Return the state of the effect for a handover step, or an empty string if it has not been issued."""
+    record = builder.view.effects.get(f"{step}/{move_record.current_move(builder).number}")
+    return "" if record is None else record.state
+
+
 def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
     """Advance through as many phases as possible, and issue the commands for the phase reached."""
     while True:
@@ -209,7 +223,7 @@ def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
 
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:
-    """End a failed move. An update is not retried if the new instance itself failed."""
+    """End a failed move. An update is not retried if the new instance or the handover itself failed."""
     move = move_record.current_move(builder)
     target = builder.states.get(move.target or "")
     refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
@@ -224,7 +238,8 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
     if image and rejected is not None and not move.is_replacement:
         builder = changed(builder, status=with_refusal(builder.status, rejected, builder.now, image))
     crashed = isinstance(target, Exited) and RULES[LastExit.of(target.row).cause] is FAILURE
-    if move.is_replacement and phase == "aborted" and (refused or crashed or observed.late):
+    is_unpausable = bool(_handover_refusal(builder, move)) and not observed.source_over
+    if move.is_replacement and phase == "aborted" and (refused or crashed or observed.late or is_unpausable):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
     return move_record.end(builder, phase, reason)
 
@@ -247,12 +262,11 @@ def _describe_target_failure(target: InstanceState | None) -> str:
 
 def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
     source = builder.states.get(move.source)
-    pause = builder.view.effects.get(f"pause/{move.number}")
     follows = colocation.have_left(builder, move) and not builder.job.deleting
     return MoveState(
         source_over=source is None or isinstance(source, ENDED),
         target=_target_state(builder, move),
-        paused=pause is not None and pause.state == "applied",
+        paused=_step_state(builder, "pause") == "applied" and _step_state(builder, "apply") != "rejected",
         booting=_is_booting(builder, move),
         late=move_record.is_timed_out(move, builder.now),
         abort=_handover_refusal(builder, move) or ("" if follows else _abort_reason(builder, move)),
@@ -309,12 +323,11 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     if not isinstance(state, Running):
         failed = builder.view.node(move.target_node or "").failed_machine
         return "over" if failed else "ordered"
-    return _progress_of(builder, move, state.row)
+    return _progress_of(builder, state.row)
 
 
-def _progress_of(builder: DecisionBuilder, move: Move, row: Instance) -> TargetState:
-    apply = builder.view.effects.get(f"apply/{move.number}")
-    if apply is not None and apply.state == "applied":
+def _progress_of(builder: DecisionBuilder, row: Instance) -> TargetState:
+    if _step_state(builder, "apply") == "applied":
         return "applied"
     if row.handover is not None and row.state in ("running", "ready"):
         return "offers"

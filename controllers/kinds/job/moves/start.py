@@ -269,7 +269,7 @@ def request_of(builder: DecisionBuilder) -> Request:
     """
     move, migration = move_record.current_move(builder), move_record.migration_of(builder)
     if move.is_replacement:
-        return Request("update", overlap=move.strategy == "overlap")
+        return Request("update", overlap=move.strategy != "stopThenStart")
     if colocation.have_left(builder, move):
         return Request("move", Urgency.OVERRIDE)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
