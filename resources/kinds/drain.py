@@ -80,6 +80,8 @@ class DrainedJob(Frozen):
     """The name of the job's migration."""
     reason: str = ""
     """Details of the status, such as why the job is stuck."""
+    incoming: bool = False
+    """Whether the node is only the target of the job's move. The entry is removed if the job never arrives."""
     would_fit: str | None = None
     """For `NoFit`, a suggested change that would let the job move. Also included in `reason`."""
     obstacle: ObstacleReason | None = None

@@ -20,7 +20,8 @@ from rmctl.controllers.workloads.move_phases import is_irreversible
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.kinds.migration import Migration
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import RESOURCES
@@ -65,6 +66,7 @@ class DrainController:
         if resource.spec.cancel is not None:
             return _cancelled(resource, view)
         status = _with_limits(resource, now)
+        view = _without_abandoned_arrivals(view, status)
         context = _ReconcileContext(resource, view, status, now)
         entries, migrations = _entries(context)
         state = _observe_state(context, entries)
@@ -122,8 +124,8 @@ def _with_limits(drain: Drain, now: float) -> DrainStatus:
     force = spec.force or status.force
     ends_at = started + spec.timeout_ms / 1000
     if status.ends_at is not None:
-        changed = drain.generation > status.observed_generation
-        ends_at = min(status.ends_at, ends_at) if changed else status.ends_at
+        is_edited = drain.generation > status.observed_generation
+        ends_at = min(status.ends_at, ends_at) if is_edited else status.ends_at
     return status.model_copy(
         update={
             "node_id": spec.node,
@@ -134,6 +136,12 @@ def _with_limits(drain: Drain, now: float) -> DrainStatus:
             "cancelled": False,
         }
     )
+
+
+def _without_abandoned_arrivals(view: DrainView, status: DrainStatus) -> DrainView:
+    """Leave out the jobs that were on their way to the node, and have released its capacity without arriving."""
+    incoming = {job_ref(entry.job_id, entry.project) for entry in status.jobs if entry.incoming}
+    return changed(view, jobs=tuple(job for job in view.jobs if job.on_node or job.ref not in incoming))
 
 
 def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
@@ -171,7 +179,7 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
         if isinstance(result, Apply):
             migrations.append(result)
             result = jobs.entry(observed, "migrating", "is waiting for its turn", result.ref.name)
-        entries.append(result)
+        entries.append(result.model_copy(update={"incoming": True}) if observed.is_incoming(node) else result)
     return tuple(entries), tuple(migrations)
 
 
@@ -188,6 +196,8 @@ def _remaining_job(
         return jobs.entry(
             observed, "stuck", f"is arriving from {move.status.source_node} and will move again", move.name
         )
+    if observed.is_incoming(node):
+        return jobs.entry(observed, "migrating", f"is not on {node}, but holds capacity there for a move")
     if obstacle is not None:
         return jobs.stuck_job(observed, obstacle.reason, obstacle.predicate)
     no_fit = (
@@ -294,6 +304,6 @@ def _refs_to_enqueue(drain: Drain, view: DrainView, status: DrainStatus) -> tupl
         for observed in view.jobs
         if observed.on_node and (observed.ref.project, jobs.name_of(observed)) in ending
     ]
-    changed = status.phase != drain.status.phase or drain.status.started is None
-    node = (Ref("node", drain.spec.node),) if changed or status.phase == "terminating" else ()
-    return (*node, *job_refs, *(reservation.ref for reservation in view.reservations if changed))
+    is_new_phase = status.phase != drain.status.phase or drain.status.started is None
+    node = (Ref("node", drain.spec.node),) if is_new_phase or status.phase == "terminating" else ()
+    return (*node, *job_refs, *(reservation.ref for reservation in view.reservations if is_new_phase))

@@ -60,6 +60,13 @@ class ObservedJob:
         """The job's active migration, regardless of who requested it."""
         return next((migration for migration in self.migrations if not migration.status.is_finished), None)
 
+    def is_incoming(self, node: str) -> bool:
+        """Return True if the job holds capacity on the node only for a move from another node."""
+        status = None if self.job is None else self.job.status
+        if status is None or status.move is None or status.move.source_node in ("", node):
+            return False
+        return status.node != node or (status.move.phase == "aborted" and status.phase == "stopping")
+
     def arrives_at(self, node: str) -> bool:
         move = self.active_migration
         return move is not None and move.status.target_node == node

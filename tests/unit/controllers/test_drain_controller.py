@@ -19,7 +19,7 @@ from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainSpec, DrainStatus
-from rmctl.resources.kinds.job import Clock, Deferral, Job, JobSpec, JobStatus, MovePhase, Permit
+from rmctl.resources.kinds.job import Clock, Deferral, Job, JobSpec, JobStatus, Move, MovePhase, MoveStep, Permit
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import Abort, Migration, MigrationSpec, MigrationStatus, PhaseTimes
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
@@ -212,6 +212,21 @@ def test_a_reservation_blocks_termination_and_is_reported() -> None:
     assert isinstance(done.status, DrainStatus)
     assert (done.status.phase, night.ref in done.enqueue) == ("done", True)
     assert done.status.reason.endswith("until you run `rmctl uncordon a`; still reserved by reservation/night")
+
+
+@pytest.mark.parametrize(
+    ("migration", "phase", "target"), [("m", "preparing", "b"), ("m", "aborted", "a"), ("", "preparing", "a")]
+)
+def test_a_job_whose_move_to_the_node_is_abandoned_is_no_longer_listed(
+    migration: str, phase: MovePhase, target: str
+) -> None:
+    job, steps = a_job(node="c"), (MoveStep(name=phase, started_at=NOON),)
+    move = Move(migration=migration, number=1, strategy="overlap", steps=steps, source_node="c", target_node=target)
+    moving = replace(job, status=job.status.model_copy(update={"move": move}))
+    holding = decide(a_drain(), a_view(here(moving)))
+    assert job_states(holding) == [("b/primary/web", "migrating", "is not on a, but holds capacity there for a move")]
+    released = decide(after(a_drain(), holding), a_view(ObservedJob(job.ref, job, on_node=False)))
+    assert (job_states(released), phase_of(released)) == ([], "done")
 
 
 @pytest.mark.req("FA20")
