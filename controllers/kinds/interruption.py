@@ -257,13 +257,14 @@ def _next_check(node: Node, status: InterruptionStatus, now: float) -> float | N
 
 
 def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
+    is_gone = node.status.phase in GONE_PHASES
     parts = [
         f"{counted(len(names), 'job')} {outcome}"
-        for names, outcome in ((status.moved_jobs, "moved"), (status.lost_jobs, "lost"))
+        for names, outcome in ((status.moved_jobs, "moved"), (status.lost_jobs, "lost" if is_gone else "evicted"))
         if names
     ]
     tally = f": {', '.join(parts)}" if parts else ""
-    if node.status.phase in GONE_PHASES:
+    if is_gone:
         return condition("Ready", True, "NodeGone", f"{node.name} is gone{tally}")
     if rule == "ignore":
         return condition("Ready", True, "Ignored", f"pool {node.spec.pool} ignores rebalance recommendations")

@@ -52,7 +52,7 @@ class InterruptionPresenter(Presenter[Interruption]):
         sections = [
             Section("drain", "Drain", drains),
             Section("moved-jobs", "Moved before the deadline", tuple(Link(job_ref(job)) for job in status.moved_jobs)),
-            Section("lost-jobs", "Lost with the machine", tuple(Link(job_ref(job)) for job in status.lost_jobs)),
+            Section("lost-jobs", "Not moved in time", tuple(Link(job_ref(job)) for job in status.lost_jobs)),
         ]
         return Findings(sections, (f"rmctl why node/{node}" if status.outcome else f"rmctl get drain/{node} -w",))
 

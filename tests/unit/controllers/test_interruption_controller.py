@@ -207,7 +207,7 @@ def test_moved_and_lost_jobs_are_counted_separately():
     assert env.run().requeue_after == 5
     env.drain = a_drain(phase="done")
     assert env.run().requeue_after == 420
-    assert env.ready == ("True", "Moved", "no jobs remain on node-a: 1 job moved, 1 job lost")
+    assert env.ready == ("True", "Moved", "no jobs remain on node-a: 1 job moved, 1 job evicted")
     status = env.interruption.status
     assert (status.moved_jobs, status.lost_jobs, status.jobs) == (("ch/primary/web",), ("ch/primary/api",), ())
 
