@@ -211,6 +211,8 @@ class Client:
         if not profile.varied and self._random.random() < 0.1:
             parameters["mute"] = True
         extra: Document = {"template": pick(TEMPLATES)} if self._random.random() < 0.3 and profile.varied else {}
+        if "abort" in profile.operations and not profile.varied and name == "j0":  # so that updates hand over too
+            extra["migrationStrategy"] = "handover"
         if self._world.rented is not None and self._random.random() < 0.5:
             extra |= {"exclusive": True, "singleUse": True}
         requirements: Document = {
