@@ -16,8 +16,10 @@ from rmctl.agent.jobs.environment import resolve_files
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.job_files import UNPACKED_SUFFIX, FileLocations
 from rmctl.agent.jobs.prepared import PreparedFiles
+from rmctl.agent.jobs.program_check import Layout
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.jobs.shared_files import SharedFiles
+from rmctl.agent.shim.files import read_json
 from rmctl.agent.start_request import JobFile, StartRequest
 
 MAX_CONCURRENT_UNPACKS = 4
@@ -69,6 +71,13 @@ class InstanceFiles:
             ),
             limiter=self._unpack_limiter if any(file.blob for file in files) else None,
         )
+
+    def predict(self, request: StartRequest, files: Sequence[JobFile]) -> Layout:
+        """Return the layout that writing the files would produce. Blocks while it reads the blobs."""
+        record = self._record(request.directory_name)
+        records = (read_json(path) or {"paths": []} for path in (record, record.with_suffix(UNPACKED_SUFFIX)))
+        replaced = [path for written in records for path in written["paths"]]
+        return Layout(self._jobs / request.directory_name, files, replaced, self.blobs.path)
 
     async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int) -> None:
         """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""

@@ -40,12 +40,13 @@ from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
+from rmctl.agent.jobs.program_check import find_problem
 from rmctl.agent.jobs.secret_memory import default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
 from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
+from rmctl.agent.shim.processes import STOPPED, boottime
 from rmctl.agent.start_request import (
     Applied,
     Deferred,
@@ -58,8 +59,8 @@ from rmctl.agent.start_request import (
 )
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME, STOPPED_FIRST, UNSUPPORTED
-from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, NO_RUNTIME, STOPPED_FIRST, UNSUPPORTED
+from rmctl.resources.records.exits import SUPERSEDED, ExitCause
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
 from rmctl.resources.records.task_report import TaskBatch
 
@@ -235,6 +236,8 @@ class Supervisor:
             return Rejected(DIRECTORY_GONE, "the agent's data directory is missing")
         if (download := await self.blobs.ensure(request.project, files)) is not None:
             return download
+        if prepare and (problem := await self.check_program(request, secrets, files)):
+            return Rejected(NO_PROGRAM, problem)
         if image is not None:
             await self._images.refresh()
         if (delay := await self._remove_predecessors(request)) is not None:
@@ -258,6 +261,21 @@ class Supervisor:
             await self._mark_prepared(instance, prepared)
             return Applied()
         return await self._start_admitted(instance, prepared)
+
+    async def check_program(self, request: StartRequest, secrets: Mapping[str, str], files: Sequence[JobFile]) -> str:
+        """Return why the job's program could not be executed here, or an empty string. Containers are not checked."""
+        if request.image or self._permissions.containers_only:
+            return ""
+        try:
+            resolved = environment.resolve_references(request, self._address)
+            program = environment.with_secrets(resolved, secrets, self._address).command[0]
+            search_path = self._environment(resolved, secrets, ()).get("PATH", os.defpath)
+        except JobRejected:  # the start reports an invalid spec
+            return ""
+        layout = await to_thread.run_sync(self._files.predict, request, files)
+        return await to_thread.run_sync(
+            lambda: find_problem(program, search_path, request.working_dir, layout, name=resolved.command[0])
+        )
 
     def _is_address_taken(self, request: StartRequest) -> bool:
         """Return True if another instance of the job has its fixed address on the private network."""
@@ -373,7 +391,7 @@ class Supervisor:
             self._tasks.start_soon(supervised, stop_orphans, (instance.request.instance,))
 
     async def supersede(self, instance_id: str) -> None:
-        """Stop an instance that has been replaced. Unlike a stop command, this does not wait for a start to finish."""
+        """Stop an instance that no job wants. Unlike a stop command, this does not wait for a start to finish."""
         instance = self._table.find(instance_id)
         if instance is not None:
             instance.superseded = True

@@ -38,9 +38,10 @@ from rmctl.agent.start_request import (
 )
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.blobs import BLOB_DIGEST
-from rmctl.resources.records.effect import INVALID_SPEC, STOPPED_FIRST, UNSUPPORTED
+from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, STOPPED_FIRST, UNSUPPORTED
 
 log = structlog.get_logger()
+RECHECK_SECONDS = 10.0
 STARTS = ("start", "start_prepared")
 HANDOVERS = ("pause", "apply", "resume")
 
@@ -70,7 +71,7 @@ class CommandExecutor:
         """Execute a command after all earlier commands for the same instance have finished.
 
         Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
-        numbered, so their order does not matter. Pull and ReadOutput are idempotent and are not journaled.
+        numbered, so their order does not matter. Pull, Check and ReadOutput are idempotent and are not journaled.
 
         `is_connected` returns True if the command's stream is still open. Once it has closed, no instance is started,
         because a newer Hello may already have reported the instance as missing.
@@ -81,6 +82,8 @@ class CommandExecutor:
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
             return _result(command.effect_id, await self._pull(command))
+        if command.WhichOneof("action") == "check":
+            return _result(command.effect_id, await self._check(command.check))
         if command.WhichOneof("action") == "read_output":
             return await to_thread.run_sync(self._read_output, command)
         if not self._in_flight:
@@ -191,6 +194,14 @@ class CommandExecutor:
         if (download := await self._supervisor.blobs.ensure(pull.project, files_from_wire(pull.files))) is not None:
             return download
         return self._images.pull(_image_request(command)) if pull.image or not pull.files else Applied()
+
+    async def _check(self, start: wire.Start) -> Outcome:
+        try:
+            request = from_wire(start)
+        except JobRejected as rejection:
+            return Rejected(rejection.code, rejection.detail)
+        problem = await self._supervisor.check_program(request, start.secret_env, files_from_wire(start.files))
+        return Deferred(problem, RECHECK_SECONDS, NO_PROGRAM) if problem else Applied()
 
     async def _exec(self, command: wire.Command) -> wire.Result:
         instance = self._supervisor.find(command.exec.instance_id)

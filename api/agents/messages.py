@@ -20,6 +20,7 @@ from rmctl.api.proto.translate import (
     inventory_from_wire,
 )
 from rmctl.controllers.providers.agent_commands import (
+    CheckProgram,
     Command,
     ExecJob,
     File,
@@ -275,6 +276,8 @@ def command_to_wire(command: Command) -> wire.Command:
     match command:
         case StartJob():
             message.start.CopyFrom(_start(command))
+        case CheckProgram(start=start):
+            message.check.CopyFrom(_start(start))
         case StartSlots(start=start, slots=slots):
             message.start_slots.CopyFrom(wire.StartSlots(start=_start(start), slots=map(_slot, slots)))
         case RunTasks(slots=slots):

@@ -1139,6 +1139,7 @@ class Command(_message.Message):
     WRITE_FILES_FIELD_NUMBER: _builtins.int
     START_SLOTS_FIELD_NUMBER: _builtins.int
     RUN_TASKS_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1168,6 +1169,12 @@ class Command(_message.Message):
     def start_slots(self) -> Global___StartSlots: ...
     @_builtins.property
     def run_tasks(self) -> Global___RunTasks: ...
+    @_builtins.property
+    def check(self) -> Global___Start:
+        """Check that the job's program could be executed, without starting it or writing its files. The result is APPLIED,
+        or DEFERRED with the code JOB_REJECTED_NO_PROGRAM. Sent only to agents of version 0.3 or later.
+        """
+
     def __init__(
         self,
         *,
@@ -1186,12 +1193,13 @@ class Command(_message.Message):
         write_files: Global___WriteFiles | None = ...,
         start_slots: Global___StartSlots | None = ...,
         run_tasks: Global___RunTasks | None = ...,
+        check: Global___Start | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "exec", b"exec", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "exec", b"exec", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 

@@ -1,7 +1,7 @@
 """The commands sent to agents, and their construction from effect requests.
 
-StartJob and PrepareJob requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A StopJob request
-contains `instance`, plus `graceSeconds` if it overrides the job's grace period.
+StartJob, PrepareJob and CheckProgram requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A
+StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period.
 
 PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the migration's sequence number. In
 PauseOutput, `payload` is a message from the new instance. In ApplyPosition, it is the old instance's output position.
@@ -140,6 +140,15 @@ class StartJob(StartRequest):
 
 
 @dataclass(frozen=True)
+class CheckProgram:
+    """Check that the program in `start` could be executed, without starting it."""
+
+    effect: str
+    fingerprint: str
+    start: StartJob
+
+
+@dataclass(frozen=True)
 class StartSlots:
     """Start slots of an array. Each runs the job in `start`, whose instance fields are ignored."""
 
@@ -274,6 +283,7 @@ Command = (
     StartSlots
     | RunTasks
     | StartJob
+    | CheckProgram
     | StartPrepared
     | StopJob
     | ForgetJob

@@ -12,6 +12,7 @@ from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.providers.agent_commands import (
+    CheckProgram,
     Command,
     File,
     RunTasks,
@@ -54,6 +55,8 @@ HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
 WRITE = "WriteFiles"
 PULL = "PullImage"
 """An image pull. The agent does not block on it, but responds with `Deferred` and its progress until it completes."""
+CHECK = "CheckProgram"
+"""The agent responds with `Deferred` for as long as it could not execute the program."""
 RESPONSE_TIMEOUT_SECONDS = 20.0
 DISCONNECTED_RETRY_SECONDS = 5.0
 """The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
@@ -225,13 +228,14 @@ class AgentDriver:
     """Starts and stops jobs through agents, and observes them through the agent reports in the store."""
 
     provider = "agents"
-    creates = frozenset({START, PREPARE, BEGIN, PULL, START_SLOTS})
+    creates = frozenset({START, PREPARE, BEGIN, PULL, CHECK, START_SLOTS})
     safe: Mapping[str, Safety] = MappingProxyType(
         {
             **dict.fromkeys(
                 (START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE, START_SLOTS, RUN_TASKS), "token"
             ),
             PULL: "condition",
+            CHECK: "condition",
         }
     )
     """Resending a command is safe.
@@ -258,7 +262,7 @@ class AgentDriver:
 
         While the node is not responding, the result is Unknown, until the effect can safely be abandoned.
         """
-        if effect.kind == PULL:
+        if effect.kind in (PULL, CHECK):
             return Absent()  # resending is harmless, and reports the progress
         if effect.kind in (START_SLOTS, RUN_TASKS):
             return self._observe_slots(effect, reader)
@@ -327,7 +331,7 @@ class AgentDriver:
     def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:
         try:
             match effect.kind:
-                case "StartJob" | "PrepareJob" | "StartSlots":
+                case "StartJob" | "PrepareJob" | "StartSlots" | "CheckProgram":
                     return self._start(effect)
                 case "RunTasks":
                     return RunTasks(effect.id, effect.fingerprint, slot_commands(effect))
@@ -373,7 +377,7 @@ class AgentDriver:
         start = start_command(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE)
         if effect.kind == START_SLOTS:
             return StartSlots(effect.id, effect.fingerprint, start, slot_commands(effect))
-        return start
+        return CheckProgram(effect.id, effect.fingerprint, start) if effect.kind == CHECK else start
 
     def _files(self, effect: EffectRecord) -> tuple[File, ...] | Deferred | Rejected:
         files = files_of(

@@ -32,6 +32,7 @@ FAILURE_CAUSES: tuple[ExitCause, ...] = ("exited", "probeFailed", "outOfMemory",
 """The exit causes that count as the job's own failure."""
 ENGINE_RESTARTED = "container engine restarted"
 NODE_SHUTDOWN = "node shut down"
+SUPERSEDED = "this instance is no longer needed"
 LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (
     (("stopped as asked", "a newer instance took over"), "stopped"),
     (("not ready within ", "no longer alive: "), "probeFailed"),
@@ -42,6 +43,7 @@ LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (
     (("cut off from the server",), "fenced"),
     (("container engine restarted",), "engineRestarted"),
     ((NODE_SHUTDOWN,), "nodeShutdown"),  # an older shim echoes the reason from a newer agent's stop request
+    ((SUPERSEDED,), "stopped"),
 )
 """Prefixes of the reasons that 0.1.0 recorded. Do not update them when a current message is reworded."""
 SIGNAL_NAMES = (

@@ -412,7 +412,7 @@ async def test_a_replaced_instance_is_stopped_when_its_node_reconnects(world: Wo
     world.move_on(job, "elsewhere-1-2")
     await world.agent()
     ended = await world.state(job, "exited")
-    assert (ended.reason, alive(running.pid)) == ("a newer instance took over", False)
+    assert (ended.reason, alive(running.pid)) == ("this instance is no longer needed", False)
 
 
 async def test_a_deleted_job_leaves_nothing_on_its_node(tmp_path: Path):

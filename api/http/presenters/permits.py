@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import display_ref, job_display_name
@@ -52,6 +53,8 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             return tuple(
                 f"rmctl secret set {' '.join(key)}" for key in keys if not secrets.contains(tx, job.project, *key)
             )
+        case "NoProgram":
+            return tuple(command(verb, job.belongs_to, project=job.project) for verb in ("edit", "undo"))
         case "ReplacementFailed":
             return (f"rmctl logs {name} --previous", f"rmctl undo {job.belongs_to}")
         case _:

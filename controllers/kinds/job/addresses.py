@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.job import permits
+from rmctl.controllers.kinds.job import permits, stopping
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
 from rmctl.controllers.workloads.disruption import Request, Wait
@@ -31,6 +31,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
         event = Event("PeerMoved", f"is reloading its files because {_describe_changes(changed)}")
         return builder.with_status(peers=current).adding(events=(event,))
+    if permits.is_ready(builder) and (waiting := stopping.defer_for_older_instance(builder, "addresses")) is not None:
+        return waiting
     verdict = after_backup(builder.job, builder.view.sibling_jobs, permits.check(builder, Request("addresses")))
     if isinstance(verdict, Wait):
         return permits.wait(builder, "addresses", verdict)

@@ -20,6 +20,7 @@ PROVIDER = "agents"
 STOP = "StopJob"
 BEGIN = "StartPreparedJob"
 PULL = "PullImage"
+CHECK = "CheckProgram"
 HANDOVER = {"pause": "PauseOutput", "apply": "ApplyPosition", "resume": "ResumeOutput"}
 
 
@@ -121,8 +122,14 @@ def pull(job: Job, node: str) -> Effect:
     return Effect(PULL, f"{pull_key_prefix(job)}{node}", PROVIDER, {**request, **always}, target=node)
 
 
+def check_program(job: Job, node: str) -> Effect:
+    """Build the command that checks whether the node could execute the current spec's program."""
+    first = instances.InstanceId(job.uid, job.generation, 1)
+    return changed(start(job, first, node), kind=CHECK, key=f"{pull_key_prefix(job)}{node}/program")
+
+
 def pull_key_prefix(job: Job) -> str:
-    """Return the key prefix of the current spec's pull effects."""
+    """Return the key prefix of the current spec's pulls and program checks."""
     return f"pull/{job.generation}/"
 
 

@@ -26,8 +26,10 @@ from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.resources import deletion
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import next_after, utc_time
+from rmctl.resources.kinds.job import DisruptionCause
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
@@ -132,6 +134,20 @@ def blocking_instances(builder: DecisionBuilder) -> list[LiveInstance]:
         return [live for live in older if view.node(live.node).connected]
     older += [LiveInstance(start.request["instance"], start.target) for start in unconfirmed_starts(view)]
     return [live for live in older if may_be_alive(view.node(live.node), start_of(view, live.instance))]
+
+
+def defer_for_older_instance(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder | None:
+    """Defer a restart whose new instance would have to wait for a disconnected node. Return None if it would not."""
+    unreachable = (live for live in blocking_instances(builder) if not builder.view.node(live.node).connected)
+    node = next((live.node for live in unreachable if live.instance not in builder.states), None)
+    if node is None:
+        return None
+    message = (
+        f"an older instance may still be running on {node}, and with onDisconnect: {builder.job.spec.on_disconnect} "
+        f"no new instance can start until {node} returns. "
+        f"If that machine is down for good, run {quoted('node lost', Name(Ref('node', node)))}"
+    )
+    return builder.deferring(cause, "WaitingForNode", message)
 
 
 def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:

@@ -1,17 +1,17 @@
 """Replaces a job's running instance when its spec changes.
 
 The old instance keeps running until the new one can start and `may_disrupt` allows it. A slow registry, a wrong tag, a
-missing secret or an unschedulable request therefore causes no downtime.
+missing program or secret, or an unschedulable request therefore causes no downtime.
 """
 
 from __future__ import annotations
 
 import math
 
-from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing
+from rmctl.controllers.kinds.job import after, cron, exits, messages, permits, queueing, stopping
 from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.effects import HANDOVER, PULL, pull, pull_key_prefix
+from rmctl.controllers.kinds.job.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
@@ -19,7 +19,7 @@ from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_ru
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.placement import Placed, Provision, Unschedulable, place
+from rmctl.placement import PROCESS, Placed, Provision, Unschedulable, driver_label, place
 from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
 from rmctl.resources.commands import Name, quoted
@@ -28,15 +28,23 @@ from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause,
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.model import updated
-from rmctl.resources.records.effect import CANCELLED, NOT_CONNECTED, UNSUPPORTED, EffectRecord
+from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, UNSUPPORTED, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
+from rmctl.resources.version import is_older
 
 PULL_REFUSED = "PULL_REFUSED"
 """The error code of a pull that keeps failing until an operator intervenes."""
-STALLED_REASONS: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed", "DependencyFailed")
+STALLED_REASONS: tuple[DeferralReason, ...] = (
+    "NoImage",
+    "NoProgram",
+    "FilesRefused",
+    "ReplacementFailed",
+    "DependencyFailed",
+)
 """Deferral reasons that need operator action."""
+FIRST_VERSION_WITH_CHECK = "0.3.0"
 RETRY_SECONDS = 30.0
 SECRET_RETRY_SECONDS = 5.0
 READY_REASON: dict[DeferralReason, str] = {"Pulling": "Starting", "Moving": "Stopping"}
@@ -69,6 +77,8 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
             return waiting.requeue_at(builder.now + SECRET_RETRY_SECONDS)
         if (replacing := _replace_by_move(builder, request)) is not None:
             return replacing
+        if (waiting := stopping.defer_for_older_instance(builder, request.cause)) is not None:
+            return waiting
         builder, node = _prepare_node(builder, request.cause)
         if builder.status.deferred is not None:
             return builder
@@ -123,7 +133,10 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
         if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
             return permits.wait(builder, request.cause, verdict)
     if move is None:
-        begun = move_start.begin_replacement(builder, strategy)
+        excluded = {**builder.facts.excluded, **_exclusions(_program_refusals(builder))}
+        begun = move_start.begin_replacement(
+            changed(builder, facts=changed(builder.facts, excluded=excluded)), strategy
+        )
         if begun is None:
             return None
         builder = moves.advance(begun)
@@ -167,30 +180,41 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
     assert builder.view.pool is not None
     if builder.view.pool.spec.elastic_tier is None:
         return False
-    name, problem = _find_node(builder, None, [])
+    name, problem = _find_node(builder, None, _program_refusals(builder), may_launch=True)
     node = None if name is None else builder.view.fleet.node(name)
     return not problem and (node is None or not node.booted)
 
 
 def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
-    """Defer the update until a node can run the new instance. Return that node if it has the image and the blobs."""
-    pulls = [record for record in builder.view.effects.values() if _is_current_pull(builder, record)]
+    """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
+    pulls, lacking = _current_records(builder, PULL), _program_refusals(builder)
     image = short_reference(builder.job.spec.image or "")
-    pulled = next((record.target for record in pulls if record.state == "applied"), None)
+    applied = (record for record in (*_current_records(builder, CHECK), *pulls) if record.state == "applied")
+    pulled = next((record.target for record in applied if record.target not in _exclusions(lacking)), None)
     pulling = next((record for record in pulls if not record.final and record.code != PULL_REFUSED), None)
     if pulled is None and pulling is not None:
         if pulling.error:
             builder = builder.blocked_by("StartFailed" if pulling.code else "StartDelayed", pulling.error)
         return builder.deferring(cause, "Pulling", pulling.error or _describe_pull(builder.job.spec)), None
     refusals = _refusals(pulls, image, builder.now)
-    node, problem = _find_node(builder, pulled, refusals)
+    node, problem = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
+    if problem and lacking:
+        cause_text = messages.describe_refusals(lacking)
+        undo = quoted("undo", builder.job.belongs_to, project=builder.job.project)
+        advice = f"Correct the command or install the program, or roll back with {undo}"
+        return builder.blocked_by("NoProgram", cause_text).deferring(
+            cause, "NoProgram", f"{cause_text}. {advice}"
+        ), None
     if problem and refusals:
         builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
         return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
     if problem:
         return builder.deferring(cause, "NoFit", f"the new instance is unschedulable: {problem}"), None
     has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
-    return _ensure_image(builder, cause, node, has_pulled=has_pulled)
+    builder, preferred = _ensure_image(builder, cause, node, has_pulled=has_pulled)
+    if node is not None and builder.status.deferred is None:
+        builder = _ensure_program(builder, cause, node)
+    return builder, node if lacking else preferred
 
 
 def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal]:
@@ -199,6 +223,33 @@ def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal
         for record in pulls
         if record.code != CANCELLED and record.state != "applied"
     ]
+
+
+def _program_refusals(builder: DecisionBuilder) -> list[Refusal]:
+    """Return the nodes that cannot execute the program. Each repeats its check, so installing it resumes the update."""
+    return [
+        Refusal(node=record.target, reason=record.error or NO_PROGRAM, at=builder.now)
+        for record in _current_records(builder, CHECK)
+        if record.code == NO_PROGRAM and not record.final
+    ]
+
+
+def _exclusions(refusals: list[Refusal]) -> dict[str, str]:
+    return {refusal.node: refused_start(refusal.reason) for refusal in refusals}
+
+
+def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str) -> DecisionBuilder:
+    """Defer the update until the node has found the program, provided that its agent is able to look for it."""
+    node_view = builder.view.fleet.node(node)
+    version = (node_view and node_view.label(driver_label(PROCESS))) or ""  # "1" until an agent reports its version
+    if builder.job.spec.image is not None or "." not in version or is_older(version, FIRST_VERSION_WITH_CHECK):
+        return builder
+    record = next((record for record in _current_records(builder, CHECK) if record.target == node), None)
+    if record is not None and record.final:
+        return builder
+    checking = builder.deferring(cause, "Pulling", (record and record.error) or f"looking for its program on {node}")
+    check = check_program(builder.job, node)
+    return checking.adding(effects=() if check.key in builder.view.effects else (check,))
 
 
 def _ensure_image(
@@ -221,24 +272,32 @@ def _describe_pull(spec: JobSpec) -> str:
     return "downloading its files" if spec.image is None else f"pulling {short_reference(spec.image)}"
 
 
-def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:
-    """Return True if the record is a pull for the current spec, on a node that is still schedulable."""
-    node = builder.view.fleet.node(record.target) if record.key.startswith(pull_key_prefix(builder.job)) else None
-    return node is not None and not node.no_schedule
+def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:
+    """Return the current spec's pulls or program checks on the nodes that are still schedulable."""
+    return [
+        record
+        for record in builder.view.effects.values()
+        if record.kind == kind and record.key.startswith(pull_key_prefix(builder.job))
+        if (node := builder.view.fleet.node(record.target)) is not None and not node.no_schedule
+    ]
 
 
-def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal]) -> tuple[str | None, str]:
+def _find_node(
+    builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal], *, may_launch: bool
+) -> tuple[str | None, str]:
     """Return a node for the new instance, preferably the current node, and an error message if no node fits.
 
-    If a cloud instance has to be launched first, the node is None and the message is empty.
+    If a cloud instance has to be launched first and `may_launch` is set, the node is None and the message is empty.
     """
     job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
     assert view.pool is not None
     assert allocation is not None
-    lacking = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
+    lacking = _exclusions(refusals)
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     policy = view.provisioner(view.pool).policy
-    leaving = [*_allocations_being_replaced(builder), *_allocations_of_followers(builder, allocation.node)]
+    lacks_program = any(refusal.node == allocation.node and not refusal.image for refusal in refusals)
+    followers = _allocations_of_followers(builder, allocation.node, lacks_program=lacks_program)
+    leaving = [*_allocations_being_replaced(builder), *followers]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         pinned = changed(request, pin=request.pin or preferred or allocation.node)
@@ -251,7 +310,7 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
             return None, over_limit
     if isinstance(result.outcome, Placed):
         return result.outcome.node, ""
-    if isinstance(result.outcome, Provision) and not refusals:  # a new instance could not pull the image either
+    if isinstance(result.outcome, Provision) and may_launch:
         return None, ""
     return None, str(summary(result, policy.ranking).to_dict()["sentence"]) + launches
 
@@ -276,13 +335,14 @@ def _allocations_being_replaced(builder: DecisionBuilder) -> list[str]:
     ]
 
 
-def _allocations_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
-    """Return the allocations of co-located jobs that a drain will move once this job has stopped.
+def _allocations_of_followers(builder: DecisionBuilder, node: str, *, lacks_program: bool) -> list[str]:
+    """Return the allocations of co-located jobs that will follow this job off a node that is draining or unsuitable.
 
     Placement ignores these allocations, since the jobs would otherwise wait for each other forever.
     """
-    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_draining_node(builder, node) else []
-    verdict = permits.check(builder, Request("move")) if colocated else None
+    is_leaving = lacks_program or is_draining_node(builder, node)
+    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_leaving else []
+    verdict = permits.check(builder, Request("move")) if colocated and not lacks_program else None
     if isinstance(verdict, Wait) and verdict.reason != "Busy":
         return []
     return [sibling.status.instance_id for sibling in colocated if sibling.status.instance_id is not None]
@@ -308,12 +368,12 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
 
 
 def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
-    """Cancel the pulls that no update is waiting for."""
+    """Cancel the pulls and program checks that no update is waiting for."""
     wanted = None if builder.status.deferred is None else pull_key_prefix(builder.job)
     obsolete = tuple(
         record.key
         for record in builder.view.effects.values()
-        if record.kind == PULL and not (record.final or record.cancelled)
+        if record.kind in (PULL, CHECK) and not (record.final or record.cancelled)
         if wanted is None or not record.key.startswith(wanted)
     )
     return builder.adding(cancel=obsolete) if obsolete else builder

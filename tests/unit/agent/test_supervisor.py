@@ -119,7 +119,7 @@ async def test_an_instance_that_is_superseded_during_a_slow_start_never_runs(tmp
             await prepare(request)
 
         monkeypatch.setattr(node.supervisor.volumes, "prepare", reconnect_meanwhile)
-        assert await node.supervisor.start(order, {}) == Rejected(STOPPED_FIRST, "a newer instance took over")
+        assert await node.supervisor.start(order, {}) == Rejected(STOPPED_FIRST, "this instance is no longer needed")
         assert ((await node.exit_of(order.instance)).cause, node.files) == ("stopped", [])
 
 
@@ -134,7 +134,7 @@ async def test_an_instance_that_is_superseded_just_after_its_launch_is_stopped(t
 
         monkeypatch.setattr(supervisor, "launch", launch_then_supersede)
         assert isinstance(await node.supervisor.start(order, {}), Applied)
-        assert (await node.exit_of(order.instance)).reason == "a newer instance took over"
+        assert (await node.exit_of(order.instance)).reason == "this instance is no longer needed"
 
 
 async def test_a_watcher_that_keeps_failing_stops_the_agent(tmp_path: Path) -> None:

@@ -92,6 +92,7 @@ def test_internal_errors_back_off_without_counting_as_failures() -> None:
         ("it left 1 process in the background, which rmctl stopped", 0, "exited"),
         ("stopped as asked", 0, "stopped"),
         ("a newer instance took over", 0, "stopped"),
+        ("this instance is no longer needed", 0, "stopped"),
         ("cut off from the server", 0, "fenced"),
         ("container engine restarted", 0, "engineRestarted"),
         ("node restarted", None, "nodeLost"),
