@@ -15,7 +15,6 @@ from typing import NamedTuple
 from rmctl.agent.shim.files import read_bytes
 
 STOPPED = "stopped as asked"
-SUPERSEDED = "a newer instance took over"
 FENCED = "cut off from the server"
 SHIM_LOST = "its shim was killed"
 RESTARTED = "node restarted"
