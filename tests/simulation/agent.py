@@ -12,6 +12,7 @@ from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Welcomed
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import (
+    CheckProgram,
     Command,
     ForgetJob,
     Handover,
@@ -35,6 +36,7 @@ from rmctl.resources.records.effect import (
     Rejected,
 )
 from rmctl.resources.records.task_report import SlotProgress
+from rmctl.resources.version import VERSION
 from tests.simulation import slots
 from tests.simulation.compose_features import PERMISSION
 from tests.simulation.environment import Simulated
@@ -63,7 +65,7 @@ class SimAgent:
         self.world = world
         self.name = name
         address = address or f"10.0.0.{ord(name[-1])}"
-        drivers = (Driver("process"), Driver("batch"), Driver("container"))
+        drivers = (Driver("process", VERSION), Driver("batch"), Driver("container"))
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
         if world.profile.compose:
             drivers = (*drivers, Driver("container-options"))
@@ -286,6 +288,9 @@ class SimAgent:
                 self.world.watcher.sent(pull)
                 pulled = self.machine.images.pull(pull.image, always=pull.always) if pull.image else Applied("")
                 self._results.append(Result(pull.effect, pulled))
+            case CheckProgram() as check:
+                self.world.watcher.sent(check)
+                self._results.append(Result(check.effect, Applied("")))
             case Handover() as step:
                 self.world.watcher.sent(step)
                 self.environment.spawn(f"step-{step.effect[-9:]}", lambda: self._hand_over(session, step))
