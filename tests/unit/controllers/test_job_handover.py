@@ -79,6 +79,14 @@ def test_a_pause_that_ends_with_the_loss_of_the_node_says_so_and_is_not_stalled(
     assert ("resume/1" in env.effects, env.condition("Stalled")) == (True, None)
 
 
+def test_an_instance_that_became_ready_during_the_move_is_paused_with_a_permit():
+    env = stage(migrationStrategy="handover").up().report("ready", ready=False).migrate()
+    env.run()
+    assert env.job.status.disruption is None
+    env.report("ready", OLD, ready=True).respond("start/1/2", "applied").report("ready", NEW, handover="warm").run()
+    assert (phase(env), env.job.status.disruption.instance) == ("cutover", OLD)
+
+
 def test_a_rejected_pause_leaves_the_job_ready():
     env = pausing()
     env.respond("pause/1", "rejected", code="HANDOVER_NO_ANSWER", error="it did not pause").run()

@@ -186,13 +186,14 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
     and a move slot.
     """
     move = move_record.current_move(builder)
-    if phase in ("cutover", "stoppingSource"):
+    is_disruptive = phase in ("cutover", "stoppingSource")
+    if is_disruptive:
         builder = move_record.with_fields(builder, ready=True)
         if not colocation.may_enter(builder, move, phase):
             return builder, False
     if move.phase == "preparing":
         return move_start.take_turn(builder)
-    if phase == "stoppingSource" and builder.status.disruption is None:  # the old instance has since become ready
+    if is_disruptive and builder.status.disruption is None:  # the old instance has since become ready
         builder = permits.override(builder, move_start.request_of(builder).cause)
     return builder, True
 
