@@ -147,7 +147,7 @@ def defer_for_older_instance(builder: DecisionBuilder, cause: DisruptionCause) -
         f"no new instance can start until {node} returns. "
         f"If that machine is down for good, run {quoted('node lost', Name(Ref('node', node)))}"
     )
-    return builder.deferring(cause, "WaitingForNode", message)
+    return builder.deferring(cause, "WaitingForNode", message).requeue_at(builder.now + instances.RECHECK_SECONDS)
 
 
 def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:

@@ -6,8 +6,11 @@ import pytest
 
 from rmctl.resources.records.effect import NO_PROGRAM, UNSUPPORTED
 from rmctl.resources.version import VERSION
-from tests.support.job_stage import JobStage, a_job, complete_start, stage
+from tests.support.builders import a_pool
+from tests.support.job_stage import JobStage, a_job, a_pool_resource, complete_start, stage
+from tests.unit.controllers.test_instance_provisioning import TIER, elastic
 
+CURRENT_AGENT = {"rmctl/driver.process": (VERSION, "system")}
 MISSING = "pyhton3: No such file or directory"
 
 
@@ -76,6 +79,16 @@ def test_a_check_that_the_agent_rejects_does_not_block_the_update():
     assert stopped(env) == ["node-a"]
 
 
+def test_a_program_that_no_node_has_is_looked_for_on_one_new_instance():
+    env = elastic().node("node-a", labels=CURRENT_AGENT)
+    env.pool = a_pool_resource(tiers=[*a_pool()["tiers"], TIER])
+    env.up().spec(command=["pyhton3"]).run()
+    (launched,) = refuse(env, "node-a").machines
+    env.node(launched, labels=CURRENT_AGENT).respond("prepare/1/2", "rejected", code=NO_PROGRAM, error=MISSING).settle()
+    refuse(env, launched).settle()
+    assert (env.job.status.deferred.reason, list(env.machines), stopped(env)) == ("ReplacementFailed", [launched], [])
+
+
 def test_co_located_jobs_may_leave_for_a_node_that_has_the_program():
     env = mistyped(coLocateWith=["db"])
     env.peer("ch.primary.db", spec={"coLocateWith": ["web"]}).siblings.clear()
@@ -97,3 +110,12 @@ def test_a_restart_waits_while_an_instance_on_a_lost_node_would_block_its_start(
     assert (env.condition_tuple(), stopped(env)) == (("False", "WaitingForNode", message), [])
     env.state("node-a", abandoned=True).run()
     assert stopped(env) == ["node-b"]
+
+
+def test_a_migration_does_not_wait_for_an_instance_on_a_lost_node():
+    env = stage("node-a", "node-b", "node-c").up().state("node-a", silent=True, lost=True, connected=False)
+    env.run()
+    complete_start(env).spec(onDisconnect="hold").migrate().run()
+    env.respond("prepare/1/3", "applied").report("prepared", "u-1.1.3").run()
+    env.report("exited", "u-1.1.2", code=0).run()
+    assert env.effects["begin/1/3"].target == "node-c"
