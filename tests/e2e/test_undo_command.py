@@ -20,6 +20,8 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         server = fleet.server()
         fleet.agent("box", "--capacity", "4")
         assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=SITE).code == 0
+        read_pid = ("get", "job/site/main", "-o", "jsonpath={.status.pid}")
+        pid = int(fleet.rmctl(*read_pid).out)
 
         both = f"{SITE.replace('[sleep,', '[no-such-program,')}---\n{SITE.replace('site', 'new')}"
         failed = fleet.rmctl("apply", "-f", "-", "--wait", "--undo-on-failure", stdin=both)
@@ -30,6 +32,7 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         )
         assert "no-such-program: No such file or directory" in failed.err
         assert fleet.rmctl("wait", "bundle/site").code == 0
+        assert int(fleet.rmctl(*read_pid).out) == pid
 
         server.popen.kill()
         server.popen.wait()
