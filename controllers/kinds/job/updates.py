@@ -77,8 +77,8 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
             return waiting.requeue_at(builder.now + SECRET_RETRY_SECONDS)
         if (replacing := _replace_by_move(builder, request)) is not None:
             return replacing
-        if (waiting := stopping.defer_for_older_instance(builder, request.cause)) is not None:
-            return waiting
+        if (blocked := stopping.defer_for_older_instance(builder, request.cause)) is not None:
+            return blocked
         builder, node = _prepare_node(builder, request.cause)
         if builder.status.deferred is not None:
             return builder
