@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from rmctl.controllers.runtime.decision import Apply
 from rmctl.controllers.workloads.disruption import Budget, is_running_to_completion
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job
@@ -61,6 +60,13 @@ class ObservedJob:
         """The job's active migration, regardless of who requested it."""
         return next((migration for migration in self.migrations if not migration.status.is_finished), None)
 
+    def is_incoming(self, node: str) -> bool:
+        """Return True if the job holds capacity on the node only for a move from another node."""
+        status = None if self.job is None else self.job.status
+        if status is None or status.move is None or status.move.source_node in ("", node):
+            return False
+        return status.node != node or (status.move.phase == "aborted" and status.phase == "stopping")
+
     def arrives_at(self, node: str) -> bool:
         move = self.active_migration
         return move is not None and move.status.target_node == node
@@ -104,10 +110,6 @@ def moving_job(observed: ObservedJob, move: Migration) -> DrainedJob:
     reason = "is waiting for its turn" if ready is None else ready.message
     stuck = move.status.phase == "placing" and bool(move.status.reason)
     return entry(observed, "stuck" if stuck else "migrating", reason, move.name)
-
-
-def is_irreversible(move: Migration) -> bool:
-    return move.status.strategy is not None and is_committed(move.status.strategy, move.status.phase)
 
 
 def name_of(observed: ObservedJob) -> str:
