@@ -55,10 +55,15 @@ def claim_more_slots(
     slots: int,
     remaining: int,
 ) -> str:
-    """Claim capacity for the slots that the array would add to `slots`, and say how many it would have in all."""
+    """Claim capacity for the slots that the array would add to `slots`, and say how many it would have in all.
+
+    Only capacity limits an array without `count`, so the request's size limit cannot bound the work for it.
+    """
     view, pool, demand = planned.view, provisioner.pool, demand_of([request])
     with view.with_claims([] if turn is None else turn.held_claims()):
         while slots < min(spec.count or MAX_SLOTS, remaining):
+            if spec.count is None and planned.further_slots >= MAX_SLOTS:
+                return f"{counted(remaining, 'task')} to run, at least {slots} at a time"
             _, _, placed, machine = provisioner.assign(further_slot_request(request), view, "planned")
             if placed is None or (turn and turn.exceeded_limit(request, demand, view, inside=placed.reservation)):
                 break
@@ -68,4 +73,5 @@ def claim_more_slots(
                 planned.launches[placed.node].add(name)
             view.put_claim(claim_for(request, placed.node, f"preview/{name}/{slots}", placed.devices, placed.inside))
             slots += 1
+            planned.further_slots += 1
     return f"{counted(remaining, 'task')} to run, {min(slots, remaining)} at a time"

@@ -54,6 +54,8 @@ class PlannedFleet:
     """The nominations of each pool that the plan has touched, including those that the plan would add."""
     advice: tuple[int, object, Advice] | None = None
     """Cached advice for the last unschedulable job, as (view revision, cache key, advice)."""
+    further_slots: int = 0
+    """The number of slots that the plan has placed for arrays, apart from each array's first."""
 
     def add(self, pool: Pool, machine: LaunchRequest, reader: FleetReader) -> NodeView:
         """Add an instance under a new placeholder name, and return its node."""

@@ -10,6 +10,7 @@ from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.resources import canonical_json
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS
 from rmctl.resources.names import Ref
 
 MAX_JOBS = 50_000
@@ -25,10 +26,14 @@ SPLIT_HINT = "split the documents across several requests"
 
 
 class Size(NamedTuple):
-    """The size of an expanded request. `job_bytes` counts each job entry once for every job that it expands to."""
+    """The size of an expanded request. `job_bytes` counts each job entry once for every job that it expands to.
+
+    An array is stored as one job, but a plan also places the `further_slots` that its `count` asks for.
+    """
 
     jobs: int
     job_bytes: int
+    further_slots: int
 
 
 def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
@@ -41,6 +46,9 @@ def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
     if size.jobs > limit:
         message = f"the request expands to {size.jobs:,} jobs; the limit for {'a plan' if planned else 'a request'}"
         raise Problem(413, "RequestEntityTooLarge", f"{message} is {limit:,}", hint=SPLIT_HINT)
+    if planned and (placements := size.jobs + size.further_slots) > limit:
+        message = f"the request expands to {placements:,} jobs and concurrent tasks; the limit for a plan is {limit:,}"
+        raise Problem(413, "RequestEntityTooLarge", message, hint=f"{SPLIT_HINT}, or lower the arrays' count")
     if size.job_bytes > MAX_JOB_MIB * 1024**2:
         message = (
             f"the request expands to {size.job_bytes // 1024**2:,} MiB of job specs; the limit is {MAX_JOB_MIB} MiB"
@@ -57,15 +65,23 @@ def needs_rehearsal(specs: Mapping[Ref, Document], size: Size) -> bool:
 
 def measure(specs: Mapping[Ref, Document]) -> Size:
     entries = list(_entries(spec for ref, spec in specs.items() if ref.kind == "bundle"))
-    return Size(sum(jobs for jobs, _ in entries), sum(jobs * canonical_json.size(entry) for jobs, entry in entries))
+    return Size(
+        sum(jobs for jobs, _ in entries),
+        sum(jobs * canonical_json.size(entry) for jobs, entry in entries),
+        sum(jobs * (_count(entry, MAX_SLOTS) - 1) for jobs, entry in entries if entry.get("tasks")),
+    )
 
 
 def _entries(bundles: Iterable[Document]) -> Iterator[tuple[int, Document]]:
-    """Yield (job count, entry) pairs. An invalid count is treated as 1, so that validation can report it."""
+    """Yield (job count, entry) pairs."""
     for spec in bundles:
         entries, replicas = spec.get("jobs"), 1 if spec.get("resiliencePolicy") is None else 2
         for entry in entries if isinstance(entries, list) else ():
             fields = entry if isinstance(entry, dict) else {}
-            count = None if fields.get("tasks") else fields.get("count")
-            is_valid = isinstance(count, int | float) and 1 <= count <= MAX_JOBS_PER_BUNDLE
-            yield replicas * (int(fields["count"]) if is_valid else 1), fields
+            yield replicas * (1 if fields.get("tasks") else _count(fields, MAX_JOBS_PER_BUNDLE)), fields
+
+
+def _count(entry: Document, maximum: int) -> int:
+    """An invalid count is treated as 1, so that validation can report it."""
+    count = entry.get("count")
+    return int(count) if isinstance(count, int | float) and 1 <= count <= maximum else 1

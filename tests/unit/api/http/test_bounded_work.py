@@ -43,6 +43,16 @@ def bundles(name: str, number: int, *, backup: bool = False, **entry: Any) -> li
         ("batch", bundles("a", 391, count=64, backup=True), "50,048 jobs; the limit for a request is 50,000"),
         ("plan", bundles("a", 313, count=64), "20,032 jobs; the limit for a plan is 20,000"),
         ("batch?dryRun=All&admission=1", bundles("a", 313, count=64), "20,032 jobs; the limit for a plan is 20,000"),
+        (
+            "plan",
+            bundles("a", 100, tasks=1_000_000, count=10_000),
+            "1,000,000 jobs and concurrent tasks; the limit for a plan is 20,000",
+        ),
+        (
+            "batch?dryRun=All&admission=1",
+            bundles("a", 3, tasks={"total": 9000}, count=7000),
+            "21,000 jobs and concurrent tasks; the limit for a plan is 20,000",
+        ),
         ("batch", bundles("a", 45, count=64, env={"A": "x" * 100_000}), "275 MiB of job specs; the limit is 256 MiB"),
     ],
 )
@@ -51,6 +61,10 @@ def test_limits_count_expanded_jobs(served, route, documents, message):
     response = served.client.post(f"{API}/{route}", json={"documents": documents})
     assert (response.status_code, response.json()["message"]) == (413, f"the request expands to {message}")
     assert served.store.writer.commits == commits
+
+
+def test_the_slots_of_arrays_count_only_in_a_plan(served):
+    assert served.apply(*bundles("a", 6, tasks=1_000_000, count=10_000), dryRun=True).is_success
 
 
 def test_an_invalid_count_is_a_validation_error(served):
