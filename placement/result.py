@@ -8,14 +8,16 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rmctl.placement.claims import Granted, ReservationShare
-from rmctl.placement.filters import Rejection
+from rmctl.placement.filters import FILTERS, Rejection
 from rmctl.placement.policy import Shape
+from rmctl.placement.reason_codes import PLUGIN, coded
 
 NO_CAPACITY, NOT_ADMITTED = "noCapacityInAnyPool", "notAdmitted"
 ARCHIVED = "the pool is archived"
 NO_NODES = "the pool has no nodes"
 MAX_REASONS = 20
 """Maximum number of rejection reasons in a stored record."""
+BUILT_IN_FILTERS = frozenset((*dict(FILTERS), "pick"))
 
 
 class Placed(NamedTuple):
@@ -100,7 +102,12 @@ class Plan:
 
 def count_reasons(rejections: Iterable[Rejection]) -> dict[str, int]:
     """Count rejected nodes per reason, sorted by descending count and then by text."""
-    return sort_counts(Counter(rejection.text for rejection in rejections))
+    return sort_counts(Counter(map(reason_of, rejections)))
+
+
+def reason_of(rejection: Rejection) -> str:
+    """Return the rejection's text, with its code."""
+    return coded(rejection.text, rejection.filter if rejection.filter in BUILT_IN_FILTERS else PLUGIN)
 
 
 def sort_counts(groups: Mapping[str, int]) -> dict[str, int]:

@@ -111,7 +111,7 @@ KINDS = ("job", "node", "pool")
 
 def _without_wording(result: Document) -> Document:
     """Remove the human-readable messages from a placement summary, since their wording varies between releases."""
-    return {**result, "sentence": "", "refused": sorted(result["refused"].values())}
+    return {**result, "sentence": "", "refused": sorted(result["refused"].values()), "refusedCodes": {}}
 
 
 def _job(ref: Ref, document: Document) -> Job:

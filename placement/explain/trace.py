@@ -14,6 +14,7 @@ from rmctl.placement.filters import list_rejections
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.planner import UNKNOWN_TIER, Seed, equal_to_best, plan, with_second_chances
 from rmctl.placement.policy import PoolPolicy, Ranking
+from rmctl.placement.reason_codes import code_of
 from rmctl.placement.request import Request
 from rmctl.placement.result import MAX_REASONS, Outcome, Placed, Plan, Provision, Unschedulable
 from rmctl.resources.instants import rfc3339
@@ -142,6 +143,7 @@ def summary(result: Plan, ranking: Ranking) -> Summary:
         () if isinstance(outcome, Unschedulable) else outcome.violated,
         dict(islice(result.refused.items(), MAX_REASONS)),
         tuple((entry.node, level_scores(ranking, entry.key)) for entry in result.ranked[:MAX_RANKED_IN_SUMMARY]),
+        {reason: code_of(reason) for reason in islice(result.refused, MAX_REASONS)},
     )
 
 
@@ -157,6 +159,8 @@ class Summary:
     violated: tuple[str, ...] = ()
     refused: Mapping[str, int] = field(default_factory=dict)
     ranked: tuple[tuple[str, Mapping[str, float]], ...] = ()
+    codes: Mapping[str, str] = field(default_factory=dict)
+    """The code of each reason in `refused`. Unlike the reasons, codes are not reworded between releases."""
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON-serializable data."""
@@ -167,7 +171,8 @@ class Summary:
             "node": self.node,
             "tier": self.tier,
             "violated": list(self.violated),
-            "refused": dict(self.refused),
+            "refused": {str(reason): nodes for reason, nodes in self.refused.items()},
+            "refusedCodes": {str(reason): code for reason, code in self.codes.items()},
             "ranked": [{"node": node, "levels": dict(levels)} for node, levels in self.ranked],
         }
 
@@ -176,7 +181,8 @@ class Summary:
         """Rebuild a summary from the output of `to_dict`. Unknown fields are ignored."""
         ranked = tuple((entry["node"], entry["levels"]) for entry in data["ranked"])
         known = {spec.name: data[spec.name] for spec in fields(cls) if spec.name in data}
-        return cls(**{**known, "violated": tuple(data["violated"]), "ranked": ranked})
+        codes = data.get("refusedCodes", {})
+        return cls(**{**known, "violated": tuple(data["violated"]), "ranked": ranked, "codes": codes})
 
 
 def outcome_name(result: Outcome) -> OutcomeName:

@@ -20,6 +20,7 @@ from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.index.packing import Blend
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import PluginRun
+from rmctl.placement.reason_codes import PLUGIN, coded
 from rmctl.placement.request import Request, visible_owner_name
 from rmctl.placement.wording import port_in_use, rejected_by, used_exclusively
 
@@ -135,7 +136,7 @@ class BucketIndex:
         if self._sample_request is not None:
             verdict = devices_on(self._sample_request, node, binpack=True)
             if verdict.filter:
-                rejection = rejection or verdict.reason
+                rejection = rejection or coded(verdict.reason, verdict.filter)
             else:
                 in_use, device_totals = device_amounts(self._sample_request, node)
                 capacity, claimed, topology = capacity + device_totals, claimed + in_use, verdict.score
@@ -152,7 +153,7 @@ class BucketIndex:
 
     def _port_rejection(self, node: NodeView) -> str:
         port = next((port for port in self.ports if port in node.taken_ports), None)
-        return "" if port is None else port_in_use(port)
+        return "" if port is None else coded(port_in_use(port), "ports")
 
 
 def _exclusive_use(node: NodeView) -> str:
@@ -162,7 +163,9 @@ def _exclusive_use(node: NodeView) -> str:
 def bucket_rejection(key: BucketKey, request: Request) -> str:
     """Return the reason that rejects every node in the bucket, worded for this request, or "" if there is none."""
     reason = key[0]
-    return used_exclusively(visible_owner_name(request, reason[1:])) if reason.startswith(HELD_BY) else reason
+    if not reason.startswith(HELD_BY):
+        return reason
+    return coded(used_exclusively(visible_owner_name(request, reason[1:])), "exclusive")
 
 
 class ClassBuckets:
@@ -397,8 +400,8 @@ class ExclusionCheck:
         if self.ports.isdisjoint(in_use):
             return None
         self.blocked += 1
-        return port_in_use(next(port for port in self.request.asked_ports if port in in_use))
+        return coded(port_in_use(next(port for port in self.request.asked_ports if port in in_use)), "ports")
 
     def plugin_reason(self, name: str) -> str | None:
         rejection = None if self.filters is None else self.filters.rejection(self.request, self.members[name])
-        return None if rejection is None else rejected_by(*rejection)
+        return None if rejection is None else coded(rejected_by(*rejection), PLUGIN)

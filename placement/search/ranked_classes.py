@@ -13,6 +13,7 @@ from rmctl.placement.index.packing import DYNAMIC, Blend, blend_of
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.node import NodeView
 from rmctl.placement.policy import Ranking
+from rmctl.placement.reason_codes import coded
 from rmctl.placement.request import Request, label_text
 
 MAX_CACHED_RANKINGS = 512
@@ -110,9 +111,9 @@ def class_rejection(request: Request, context: PlanContext, group: NodeClass) ->
     for rule in (schedulable, reserved):
         reason = rule(request, group.exemplar, context)
         if reason is not None:
-            return reason
+            return coded(reason, rule.__name__)
     missing = next((pair for pair in request.labels.items() if pair not in group.matched), None)
-    return None if missing is None else f"lacks {label_text(*missing)}"
+    return None if missing is None else coded(f"lacks {label_text(*missing)}", "labels")
 
 
 def _fixed_key(ranking: Ranking, request: Request, node: NodeView, context: PlanContext) -> tuple[int, ...]:

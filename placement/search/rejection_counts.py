@@ -14,6 +14,7 @@ from rmctl.placement.filters import together, zone
 from rmctl.placement.index.buckets import BucketIndex, ExclusionCheck, bucket_rejection
 from rmctl.placement.index.classes import BucketKey, NodeClass, Occupancy
 from rmctl.placement.policy import PoolPolicy
+from rmctl.placement.reason_codes import coded
 from rmctl.placement.request import Request, project_of
 from rmctl.placement.search.ranked_classes import class_rejection
 from rmctl.placement.wording import SHARED, outside_tiers, shortage
@@ -76,7 +77,8 @@ class BucketReasons:
             or (memory and used[2] + memory > capacity[2])
         ):
             return None
-        return shortage(Amounts(*capacity[:3]).minus(Amounts(*used[:3])), requested)
+        reason = shortage(Amounts(*capacity[:3]).minus(Amounts(*used[:3])), requested)
+        return reason and coded(reason, "fits")
 
     def _reasons_of_class(self, group: NodeClass) -> tuple[str | None, str | None]:
         reasons = self._classes.get(group)
@@ -87,16 +89,16 @@ class BucketReasons:
     def _class_reason(self, group: NodeClass) -> str | None:
         tier = group.exemplar.tier
         if tier not in self._known:
-            return outside_tiers(tier)
+            return coded(outside_tiers(tier), "tier")
         return class_rejection(self.request, self._context, group)
 
     def _late_reason(self, group: NodeClass) -> str | None:
         if self.request.exclusive and group.state is Occupancy.SHARED:
-            return SHARED
+            return coded(SHARED, "exclusive")
         for rule in (together, zone):
             reason = rule(self.request, group.exemplar, self._context)
             if reason is not None:
-                return reason
+                return coded(reason, rule.__name__)
         return None
 
 

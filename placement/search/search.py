@@ -11,7 +11,7 @@ from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.planner import Cascade, Seed, final_rejection, plan
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request
-from rmctl.placement.result import MAX_REASONS, NO_NODES, Plan, Unschedulable, sort_counts
+from rmctl.placement.result import MAX_REASONS, NO_NODES, Plan, Unschedulable, reason_of, sort_counts
 from rmctl.placement.search.rejection_counts import BucketReasons, count_each_node, rejection_counts
 from rmctl.placement.search.tier_search import TierSearch
 from rmctl.placement.wording import no_node_fits
@@ -116,7 +116,7 @@ class RejectionCounter:
         return special if choice is None else special.union((choice.node,))
 
     def _final_reason(self, name: str) -> str:
-        return final_rejection(self.search.index.members[name], self.cascade, self.search.context).text
+        return reason_of(final_rejection(self.search.index.members[name], self.cascade, self.search.context))
 
     def _reason_in_tier(self, name: str) -> str | None:
         node, choice = self.search.index.members[name], self.cascade.special_choice
@@ -124,7 +124,7 @@ class RejectionCounter:
         if context is None or (choice is not None and choice.node == name):
             return None
         rejection = first_rejection(self.search.request, node, context)
-        return None if rejection is None else rejection.text
+        return None if rejection is None else reason_of(rejection)
 
     def _port_corrections(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
         """Return the adjustments that account for port conflicts, which the cached counts do not include.
@@ -140,7 +140,7 @@ class RejectionCounter:
                 reason = reasons.reason_for(group, key)
                 if reason is not None:
                     counts[reason] -= 1
-                counts[str(exclusion.port_reason(name))] += 1
+                counts[exclusion.port_reason(name) or ""] += 1
         return counts
 
     def _bucket_of(self, name: str) -> tuple[NodeClass, BucketKey]:

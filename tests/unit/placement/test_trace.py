@@ -98,4 +98,5 @@ def test_an_event_records_the_outcome_the_counts_and_the_top_ten_nodes():
         "tier": "local",
         "violated": [],
         "refused": {"has 0.5 vCPU free, 1 needed": 1},
+        "refusedCodes": {"has 0.5 vCPU free, 1 needed": "fits"},
     }
