@@ -147,6 +147,7 @@ class Services:
     max_blob_bytes: int = DEFAULT_MAX_MIB * MIB
     total_blob_bytes: int = DEFAULT_TOTAL_MIB * MIB
     """The limits for the gzipped size of one blob, and of all blobs."""
+    project_blob_bytes: int | None = None
     attach_dev_session: Callable[[Ref, Path, Path], None] | None = None
     """Delegates a kind's reconciles to a development session, given its project, file and socket.
 

@@ -331,6 +331,7 @@ class Server:
             secrets=self._secrets,
             max_blob_bytes=settings.blobs.max_mib * MIB,
             total_blob_bytes=settings.blobs.total_mib * MIB,
+            project_blob_bytes=settings.blobs.project_mib and settings.blobs.project_mib * MIB,
             attach_dev_session=self._definitions.attach_dev_session,
             shape=self._definitions.shapes.find_shape,
             shapes=self._definitions.shapes.list_shared,
