@@ -61,6 +61,8 @@ class Blobs(Frozen):
     """The limit for one blob."""
     total_mib: Annotated[Int, Field(alias="totalMiB", ge=1, le=1_048_576)] = DEFAULT_TOTAL_MIB
     """The limit for all blobs of all projects."""
+    project_mib: Annotated[Int, Field(ge=1, le=1_048_576)] | None = Field(None, alias="projectMiB")
+    """The limit for the blobs of each project. If unset, one project can use the whole total."""
 
 
 class Placement(Frozen):

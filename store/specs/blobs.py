@@ -11,19 +11,21 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from sqlalchemy import ColumnElement, bindparam, delete, exists, func, insert, select, update
+from sqlalchemy import ColumnElement, bindparam, delete, exists, func, insert, select, true, update
 
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import blob_chunks as chunks
 from rmctl.store.db.tables import blobs as table
-from rmctl.store.db.tables import effects, generations, resources
+from rmctl.store.db.tables import changes, deleted_resources, effects, generations, resources
 from rmctl.store.db.transaction import Tx
 
 CHUNK_BYTES = 256 * 1024
 CHUNKS_PER_DELETE = 16
 RETENTION_SECONDS = 3600.0
 """How long an unreferenced blob is retained after a client last uploaded it or asked for it."""
+RESERVED_SECONDS = 600.0
+"""How long after that it is safe from eviction, unless the client has stored the spec that it was meant for."""
 OPEN = effects.c.state.in_(["pending", "indeterminate"])
 MARKER = '"blob":'
 REFERENCE = re.compile(f'{MARKER} ?"({BLOB_DIGEST.pattern})"')
@@ -61,9 +63,44 @@ def touch(tx: Tx, project: str, digest: str) -> bool:
     return blob is not None and _update(tx, blob.id)
 
 
-def total_bytes(tx: Tx) -> int:
-    """Return the gzipped size of all blobs, including the announced size of unfinished uploads."""
-    return int(tx.execute(select(func.sum(table.c.bytes))).scalar_one() or 0)
+def total_bytes(tx: Tx, project: str | None = None) -> int:
+    """Return the gzipped size of a project's blobs, or of all, including the announced size of unfinished uploads."""
+    return int(tx.execute(select(func.sum(table.c.bytes)).where(_in_project(project))).scalar_one() or 0)
+
+
+def _in_project(project: str | None) -> ColumnElement[bool]:
+    return true() if project is None else table.c.project == project
+
+
+def evict(tx: Tx, size: int, project: str | None = None) -> bool:
+    """Free `size` bytes by deleting unused blobs, oldest first. If they are too small, delete none and return False.
+
+    The blobs of deleted resources, which `undo` could still restore, go last. `collect_garbage` deletes the chunks.
+    """
+    is_deleted = generations.c.uid.in_(select(deleted_resources.c.uid))
+    used = _used(tx, ~is_deleted)
+    restorable = _references(tx, generations.c.spec, is_deleted)
+    rows = tx.execute(select(table).where(table.c.complete == 1, _in_project(project))).all()
+    unused = [row for row in rows if row.digest not in used]
+    stored_at = _recently_stored(tx) if unused else {}
+    evicted = []
+    for row in sorted(unused, key=lambda row: (row.digest in restorable, row.at, row.id)):
+        if size > 0 and row.at <= stored_at.get((row.project, row.digest), tx.now - RESERVED_SECONDS):
+            evicted.append(row.id)
+            size -= row.bytes
+    for blob_id in evicted if size <= 0 else ():
+        tx.write(delete(table).where(table.c.id == blob_id))
+    return size <= 0
+
+
+def _recently_stored(tx: Tx) -> dict[tuple[str, str], float]:
+    """Return when each (project, digest) was last part of a written resource, within RESERVED_SECONDS."""
+    query = select(changes.c.project, changes.c.at, changes.c.document).where(
+        changes.c.at >= tx.now - RESERVED_SECONDS,
+        changes.c.document.contains(MARKER),
+    )
+    rows = tx.execute(query.order_by(changes.c.revision))
+    return {(row.project, digest): row.at for row in rows for digest in REFERENCE.findall(row.document)}
 
 
 def begin_upload(tx: Tx, project: str, digest: str, size: int) -> str:
@@ -131,9 +168,14 @@ def _list_expired(tx: Tx) -> list[str]:
     old = tx.execute(select(table).where(table.c.at < tx.now - RETENTION_SECONDS).order_by(table.c.id)).all()
     if not old:
         return []
-    used = _references(tx, resources.c.spec) | _references(tx, generations.c.spec)
-    used |= _references(tx, effects.c.request, OPEN)
+    used = _used(tx)
     return [row.id for row in old if not (row.complete and row.digest in used)]
+
+
+def _used(tx: Tx, *of_generations: ColumnElement[bool]) -> set[str]:
+    """Return the digests in specs, in open effects, and in the generations that meet the conditions."""
+    used = _references(tx, resources.c.spec) | _references(tx, generations.c.spec, *of_generations)
+    return used | _references(tx, effects.c.request, OPEN)
 
 
 def _references(tx: Tx, column: ColumnElement[str], *conditions: ColumnElement[bool]) -> set[str]:

@@ -25,7 +25,7 @@ from rmctl.store.errors import StoreError
 from rmctl.store.specs import blobs
 
 IDLE_TIMEOUT_SECONDS = 60.0
-FULL_HINT = "raise blobs.totalMiB in the server settings, or delete bundles; unused blobs are deleted after an hour"
+FULL_HINT = "delete bundles that you no longer need, or raise blobs.{setting} in the server settings"
 
 
 class BlobRoutes(RouteGroup):
@@ -76,10 +76,9 @@ class BlobRoutes(RouteGroup):
         """Return the ID of a new upload, or None if the blob already exists."""
         if blobs.touch(tx, project, digest):
             return None
-        used, limit = blobs.total_bytes(tx), self._services.total_blob_bytes
-        if used + size > limit:
-            message = f"cannot store {whole_mib(size)}: blobs are using {whole_mib(used)}, limit {whole_mib(limit)}"
-            raise Problem(507, "InsufficientStorage", message, hint=FULL_HINT)
+        if self._services.project_blob_bytes is not None:
+            _free_space(tx, size, self._services.project_blob_bytes, project)
+        _free_space(tx, size, self._services.total_blob_bytes, None)
         return blobs.begin_upload(tx, project, digest, size)
 
     async def _receive(self, request: Request, upload: str, digest: str) -> None:
@@ -98,6 +97,15 @@ class BlobRoutes(RouteGroup):
             raise _timed_out() from None
         except OSError as error:
             raise Problem(507, "InsufficientStorage", f"cannot buffer the upload: {error.strerror}") from None
+
+
+def _free_space(tx: Tx, size: int, limit: int, project: str | None) -> None:
+    """Evict unused blobs until `size` more bytes fit in a project's limit, or in the total. Raises a 507 problem."""
+    used = blobs.total_bytes(tx, project)
+    if used + size > limit and not blobs.evict(tx, used + size - limit, project):
+        subject, setting = ("blobs", "totalMiB") if project is None else (f'blobs in project "{project}"', "projectMiB")
+        message = f"cannot store {whole_mib(size)}: {subject} are using {whole_mib(used)}, limit {whole_mib(limit)}"
+        raise Problem(507, "InsufficientStorage", message, hint=FULL_HINT.format(setting=setting))
 
 
 def _read_path(request: Request) -> tuple[str, str]:

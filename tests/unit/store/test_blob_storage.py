@@ -106,3 +106,39 @@ def test_a_blob_that_is_requested_or_referenced_during_a_collection_is_retained(
     clock.time += blobs.RETENTION_SECONDS + 1
     remaining = collect(store, lambda tx: (blobs.touch(tx, "default", A), resources.create(tx, BUNDLE, bundle_with(B))))
     assert remaining == ([A, B], 6)
+
+
+def remaining_after_evicting(store: Store, size: int, project: str | None = None) -> tuple[bool, list[str]]:
+    return store.write(lambda tx: blobs.evict(tx, size, project)), collect(store)[0]
+
+
+def test_eviction_takes_the_oldest_unused_blobs_and_then_those_of_deleted_bundles(
+    store: Store, clock: FakeClock
+) -> None:
+    gone = Ref("bundle", "gone", "default")
+    for digest in (A, B, D, C):
+        upload(store, digest)
+        clock.time += 1
+    store.write(lambda tx: generations.record(tx, resources.create(tx, BUNDLE, bundle_with(A)), "me"))
+    store.write(lambda tx: resources.replace(tx, resources.get(tx, BUNDLE), document=a_bundle()))
+    store.write(lambda tx: generations.record(tx, resources.create(tx, gone, bundle_with(B)), "me"))
+    store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, gone)))
+    clock.time += blobs.RESERVED_SECONDS
+    assert remaining_after_evicting(store, 10) == (False, [A, B, C, D])
+    assert remaining_after_evicting(store, 1, "other") == (False, [A, B, C, D])
+    assert [remaining_after_evicting(store, 1) for _ in range(4)] == [
+        (True, [A, B, C]),
+        (True, [A, B]),
+        (True, [A]),
+        (False, [A]),
+    ]
+
+
+def test_a_new_blob_is_safe_from_eviction_until_its_spec_has_been_stored(store: Store, clock: FakeClock) -> None:
+    upload(store, A, B, C)
+    for digest in (A, B):
+        document = bundle_with(digest) | {"deleteAfterSeconds": 60}
+        store.write(lambda tx, document=document: resources.request_deletion(tx, resources.create(tx, BUNDLE, document)))
+    clock.time += 1
+    store.write(lambda tx: blobs.touch(tx, "default", B))
+    assert [remaining_after_evicting(store, 1) for _ in range(2)] == [(True, [B, C]), (False, [B, C])]

@@ -56,6 +56,26 @@ def test_a_blob_is_stored_once_and_an_upload_past_a_limit_is_rejected_unread(ser
     assert stored_bytes(served) == len(blob.data)
 
 
+def test_a_project_is_limited_to_its_share_and_deleting_a_bundle_frees_space() -> None:
+    first, second, third = (packed(member("a", random.Random(seed).randbytes(2000))) for seed in range(3))
+    with serving(total_blob_bytes=5000, project_blob_bytes=3000) as served:
+
+        def put(blob: Packed, project: str) -> int | str:
+            response = served.client.put(path(blob, project), content=blob.data)
+            return response.status_code if response.is_success else response.json()["message"]
+
+        assert [put(first, "default"), put(second, "default"), put(second, "lab"), put(third, "shop")] == [
+            201,
+            'cannot store 1 MiB: blobs in project "default" are using 1 MiB, limit 1 MiB',
+            201,
+            "cannot store 1 MiB: blobs are using 1 MiB, limit 1 MiB",
+        ]
+        assert served.apply(a_document("template", "t", {"files": {".": {"blob": first.digest}}})).is_success
+        assert put(third, "shop") != 201
+        assert served.client.delete(f"{API}/namespaces/default/templates/t").is_success
+        assert (put(third, "shop"), served.client.head(path(first)).status_code) == (201, 404)
+
+
 def test_an_invalid_or_unauthorized_upload_stores_nothing(served: ApiServer) -> None:
     unsafe = packed(member("../a"))
     uploads = (unsafe, unsafe._replace(data=SMALL.data), SMALL._replace(digest="sha256:ab"))
