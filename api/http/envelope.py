@@ -6,7 +6,7 @@ import difflib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rmctl.resources import model, registry
 from rmctl.resources.canonical_json import Document
@@ -18,6 +18,9 @@ from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
 from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION
+
+if TYPE_CHECKING:
+    from rmctl.store.auth.secrets import ValueDigest
 
 printable, quoted = model.printable, model.quoted
 MAX_LABELS = 64
@@ -40,7 +43,7 @@ class AttachedSecret:
     """The secret keys that were sent with a document. `unstored` are those whose stored value is different."""
 
     name: str
-    digests: Mapping[str, str]
+    digests: Mapping[str, ValueDigest]
     unstored: frozenset[str]
     values: Mapping[str, str] = field(repr=False)
 

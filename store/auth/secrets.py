@@ -27,6 +27,20 @@ SEALING_KEY = "sealing-key"
 """The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
 
 
+class ValueDigest(NamedTuple):
+    """A value's keyed digest, which reveals only whether the value has changed.
+
+    `unscoped` is the digest that version 0.2.0 computed, which is the same in every project.
+    """
+
+    scoped: str
+    unscoped: str
+
+    def replacing(self, indexed: str | None) -> str:
+        """Return the digest to store. An unchanged value keeps its digest, because a new revision restarts jobs."""
+        return self.unscoped if indexed == self.unscoped else self.scoped
+
+
 class SecretFiles:
     """Stores secret values in one file per secret, `PROJECT/NAME.json`. Writes replace the file atomically."""
 
@@ -46,10 +60,9 @@ class SecretFiles:
     def keys(self, project: str, name: str) -> tuple[str, ...]:
         return tuple(sorted(self._read(project, name)))
 
-    def put(self, project: str, name: str, key: str, value: str) -> str:
-        """Store a value and return its keyed digest, which reveals only whether the value has changed."""
+    def put(self, project: str, name: str, key: str, value: str) -> ValueDigest:
         self.put_all(project, name, {key: value})
-        return self.digest(value)
+        return self.digest(project, value)
 
     def put_all(self, project: str, name: str, values: Mapping[str, str]) -> None:
         """Store several values of one secret atomically."""
@@ -73,8 +86,8 @@ class SecretFiles:
             else:
                 self._path(project, name).unlink(missing_ok=True)
 
-    def digest(self, value: str) -> str:
-        return self.derive(value)[:DIGEST_LENGTH]
+    def digest(self, project: str, value: str) -> ValueDigest:
+        return ValueDigest(self.derive(f"{project}\0{value}")[:DIGEST_LENGTH], self.derive(value)[:DIGEST_LENGTH])
 
     def derive(self, text: str) -> str:
         """Deterministically derive a 256-bit secret from `text`."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from rmctl.store.auth import secrets
-from rmctl.store.auth.secrets import SEALING_KEY, SecretFiles
+from rmctl.store.auth.secrets import DIGEST_LENGTH, SEALING_KEY, SecretFiles
 from rmctl.store.cluster import servers
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -41,7 +41,7 @@ class SealedSecrets(SecretFiles):
         meta.put(tx, SEALING_KEY, self._key_id())
         for secret in secrets.list_all(tx):
             value = super().value(secret.project, secret.name, secret.key)
-            if value is not None and self.digest(value) == secret.digest:
+            if value is not None and secret.digest in self.digest(secret.project, value):
                 self._seal(tx, self._entry(secret.project, secret.name, secret.key), value)
 
     def move_to_files(self) -> None:
@@ -102,7 +102,7 @@ class SealedSecrets(SecretFiles):
         return self._store.write(get_or_create)
 
     def _key_id(self) -> str:
-        return self.digest("\0key id")  # values cannot contain NUL, so this cannot collide with a value's digest
+        return self.derive("\0key id")[:DIGEST_LENGTH]  # the input of a value's digest never starts with NUL
 
     def _entry(self, *path: str) -> str:
         return "/".join(("sealed", self._key_id(), *path))

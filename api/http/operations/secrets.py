@@ -60,14 +60,15 @@ class SecretRoutes(RouteGroup):
         by = messages.caller(request).name
 
         await self._threads.write(lambda tx: secret_retention.retain(tx, [(project, name, key)]))
-        digest = await self._threads.run_writing(lambda: files.put(project, name, key, value))
+        digests = await self._threads.run_writing(lambda: files.put(project, name, key, value))
 
         def write(tx: Tx) -> Document:
-            existed = secrets.contains(tx, project, name, key)
+            indexed = secrets.find_digest(tx, project, name, key)
+            digest = digests.replacing(indexed)
             secrets.put(tx, project, name, key, digest)
             secrets.unmark_managed(tx, project, name, key)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
-            outcome = "configured" if existed else "created"
+            outcome = "created" if indexed is None else "configured"
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
         return messages.json_response(await self._threads.write(write))

@@ -40,7 +40,7 @@ class SecretChange(NamedTuple):
 
 
 def attach(entries: Any, submissions: Sequence[Submission], files: SecretFiles) -> list[Submission]:
-    """Attach a request's `secrets` to their documents, and set the `revision` of each reference to them.
+    """Attach a request's `secrets` to their documents.
 
     Blocks while reading the stored values. Raises Problem, without quoting a value.
     """
@@ -61,11 +61,8 @@ def attach(entries: Any, submissions: Sequence[Submission], files: SecretFiles) 
         if (project, name) in seen:
             raise bad_request(f'secrets[{position}].name: secret "{name}" is listed twice')
         seen.add((project, name))
-        digests = {key: files.digest(value) for key, value in values.items()}
+        digests = {key: files.digest(project, value) for key, value in values.items()}
         unstored = frozenset(_differing(values, files.values(project, name)))
-        for reference in secret_references(submission.spec):
-            if reference["secret"] == name and reference["key"] in digests:
-                reference["revision"] = digests[reference["key"]]
         attached[index] = replace(submission, secret=AttachedSecret(name, digests, unstored, values))
     return attached
 
@@ -121,6 +118,24 @@ def store_values(values: Values, files: SecretFiles) -> None:
         files.put_all(project, name, by_key)
 
 
+def with_revisions(tx: Tx, submission: Submission) -> Submission:
+    """Set the `revision` of each reference to an attached value."""
+    if submission.secret is None:
+        return submission
+    spec, revisions = deepcopy(submission.spec), _revisions(tx, submission.ref.project, submission.secret)
+    for reference in secret_references(spec):
+        if reference["secret"] == submission.secret.name and reference["key"] in revisions:
+            reference["revision"] = revisions[reference["key"]]
+    return replace(submission, spec=spec)
+
+
+def _revisions(tx: Tx, project: str, secret: AttachedSecret) -> dict[str, str]:
+    return {
+        key: digest.replacing(secrets.find_digest(tx, project, secret.name, key))
+        for key, digest in secret.digests.items()
+    }
+
+
 def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | None) -> SecretChange | None:
     """Add a document's new and changed keys to the secret index. Returns None if there are none.
 
@@ -130,11 +145,12 @@ def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | Non
     if secret is None:
         return None
     indexed = {key: secrets.find_digest(tx, project, secret.name, key) for key in secret.digests}
-    changed = [key for key, digest in secret.digests.items() if indexed[key] != digest or key in secret.unstored]
+    revisions = _revisions(tx, project, secret)
+    changed = [key for key, digest in revisions.items() if indexed[key] != digest or key in secret.unstored]
     manual = [
         key
         for key in changed
-        if indexed[key] not in (None, secret.digests[key]) and not secrets.is_managed(tx, project, secret.name, key)
+        if indexed[key] not in (None, revisions[key]) and not secrets.is_managed(tx, project, secret.name, key)
     ]
     if manual and not force:
         keys = abridged(manual, MAX_NAMED_KEYS)
@@ -142,7 +158,7 @@ def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | Non
         raise conflict(submission.ref, message, hint="use --force-conflicts to overwrite it")
     for key in changed:
         secrets.mark_managed(tx, project, secret.name, key)
-        secrets.put(tx, project, secret.name, key, secret.digests[key])
+        secrets.put(tx, project, secret.name, key, revisions[key])
         if audited is not None:
             audit.record_server_action(tx, f"set secret {project}/{secret.name} {key}", by=audited.name)
     return SecretChange(secret.name, tuple(changed)) if changed else None
@@ -158,11 +174,12 @@ def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
     live = None if secret is None else resources.find(tx, submission.ref)
     if secret is None or live is None:
         return []
+    revisions = _revisions(tx, project, secret)
     keys = {
         reference["key"]
         for reference in secret_references(live.document)
         if reference["secret"] == secret.name
-        and (revision := secret.digests.get(reference["key"])) is not None
+        and (revision := revisions.get(reference["key"])) is not None
         and reference.get("revision") == revision
         and (indexed := secrets.find_digest(tx, project, secret.name, reference["key"])) is not None
         and (indexed != revision or reference["key"] in secret.unstored)

@@ -225,6 +225,7 @@ def apply(
     Raises a single Problem that combines the errors of all documents. If custom kind definitions must be evaluated
     first, raises a single Unresolved whose callback evaluates all of them.
     """
+    submissions = [attached_secrets.with_revisions(tx, submission) for submission in submissions]
     specs = {submission.ref: submission.spec for submission in submissions}
     lookups = References(tx, specs, criteria=criteria, secret_keys=attached_secrets.list_keys(submissions))
 

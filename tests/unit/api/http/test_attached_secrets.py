@@ -55,8 +55,11 @@ class Server:
         return written
 
     def set_by_hand(self, key: str, value: str) -> None:
-        digest = self.files.put("default", NAME, key, value)
+        digest = self.files.put("default", NAME, key, value).scoped
         self.store.write(lambda tx: secrets.put(tx, "default", NAME, key, digest))
+
+    def digest(self, value: str) -> str:
+        return self.files.digest("default", value).scoped
 
     def keys_after(self, seconds: float) -> tuple[str, ...]:
         """Run the daily sweep `seconds` later, and return the default project's remaining keys."""
@@ -87,7 +90,7 @@ def test_only_changed_keys_are_set_and_each_reference_gets_its_revision(server: 
     written = server.apply({"A": "one", "B": "three"})
     assert written.secret == (NAME, ("B",))
     revisions = {name: variable.revision for name, variable in written.resource.spec.jobs[0].secret_env.items()}
-    assert revisions == {"A": server.files.digest("one"), "B": server.files.digest("three")}
+    assert revisions == {"A": server.digest("one"), "B": server.digest("three")}
 
 
 @pytest.mark.parametrize(("value", "outcome"), [("new", "configured"), ("old", "unchanged")])
@@ -98,6 +101,28 @@ def test_an_apply_that_stored_only_its_value_is_completed_or_reverted(server: Se
     assert (written.outcome, written.secret) == (outcome, (NAME, ("A",)))
     assert server.files.value("default", NAME, "A") == value
     assert any("running jobs may have another value for A" in text for text in written.warnings) == (value == "old")
+
+
+def revision_of(written: WriteResult) -> str:
+    return written.resource.spec.jobs[0].secret_env["A"].revision
+
+
+def test_equal_values_have_different_revisions_in_different_projects(server: Server) -> None:
+    assert len({revision_of(server.apply({"A": "same"}, project=project)) for project in ("default", "lab")}) == 2
+
+
+def test_a_revision_from_an_earlier_release_lasts_until_its_value_changes(server: Server) -> None:
+    earlier = server.files.derive("one")[:12]
+    server.files.put("default", NAME, "A", "one")
+    server.store.write(lambda tx: secrets.put(tx, "default", NAME, "A", earlier))
+    server.store.write(lambda tx: secrets.mark_managed(tx, "default", NAME, "A"))
+    written = server.apply({"A": "one"})
+    assert (revision_of(written), written.secret) == (earlier, None)
+    assert revision_of(server.apply({"A": "one"}, project="lab")) != earlier
+    assert [revision_of(server.apply({"A": value})) for value in ("two", "one")] == [
+        server.digest("two"),
+        server.digest("one"),
+    ]
 
 
 def test_a_key_that_was_set_by_hand_is_overwritten_only_by_force(server: Server) -> None:
@@ -116,7 +141,7 @@ def test_undo_keeps_a_newer_value_and_applying_the_earlier_one_rolls_it_out(serv
     assert [warning.partition(";")[0] for warning in written.warnings] == [
         "undo does not revert secret values: secret shop-compose keeps the newer value of A"
     ]
-    assert written.resource.spec.jobs[0].secret_env["A"].revision == server.files.digest("new")
+    assert written.resource.spec.jobs[0].secret_env["A"].revision == server.digest("new")
     assert server.apply({"A": "old", "B": "same"}).outcome == "configured"
 
 
