@@ -35,6 +35,8 @@ class WriteOptions:
     undo_timeout_seconds: float | None = None
     """If set, the server rolls the batch back unless it becomes ready within this timeout."""
     memo: Memo = field(default_factory=Memo, compare=False)
+    pending_blobs: tuple[str, ...] = ()
+    """The digest prefixes of the blobs that the client would upload if this were not a dry run."""
 
 
 @dataclass(frozen=True)

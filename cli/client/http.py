@@ -92,6 +92,7 @@ class Client:
         """True once the server has reported that the token is restricted to specific projects."""
         self.printed_warnings: set[str] = set()
         """Shared by the clients of one command, so that each warning is printed once."""
+        self.extra_headers: dict[str, str] = {}
 
     def get(self, path: str, query: Mapping[str, str] | None = None) -> Document:
         return self.send("GET", path, query=query)
@@ -323,6 +324,7 @@ class Client:
         self, connection: HTTPConnection, method: str, target: str, body: object, content_type: str
     ) -> HTTPResponse:
         headers = {"Accept": "application/json", "User-Agent": f"rmctl/{VERSION}", STORED_NAMES_HEADER: "true"}
+        headers |= self.extra_headers
         data: IO[bytes] | bytes | None
         if isinstance(body, Upload):
             data, headers["Content-Length"] = body.file, str(body.size)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.errors import BadEnvironment
 from rmctl.resources.quantities import format_bytes
-from rmctl.resources.records.blobs import LIMIT_HEADER, MAX_UNPACKED_BYTES
+from rmctl.resources.records.blobs import ANY_DIGEST, LIMIT_HEADER, MAX_UNPACKED_BYTES, PENDING_HEADER, short_digest
 from rmctl.resources.records.messages import abridged
 
 if TYPE_CHECKING:
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from rmctl.cli.manifests.file_inlining import LocalBlob
 
 MAX_NAMED_PATHS = 8
+MAX_PENDING_DIGESTS = 200
+"""Keeps the header below 4 KiB, which proxies accept."""
 
 
 class Sent(NamedTuple):
@@ -42,6 +44,7 @@ def upload_missing(
     """
     digests: dict[tuple[str, Archive], str] = {}
     is_valid = False
+    declare_pending(client, (blob for _, blob in blobs))
     for project, (entry, archive) in blobs:
         if (project, archive) not in digests:
             code, headers = client.head(paths.blob(project, archive.digest))
@@ -54,6 +57,12 @@ def upload_missing(
             digests[project, archive] = archive.digest
             yield Sent(archive, size)
         entry["blob"] = digests[project, archive]
+
+
+def declare_pending(client: Client, blobs: Iterable[LocalBlob]) -> None:
+    """Let the client's dry runs refer to these blobs, which the server may not have yet."""
+    if digests := sorted({short_digest(blob.entry["blob"]) for blob in blobs}):
+        client.extra_headers[PENDING_HEADER] = ",".join(digests) if len(digests) <= MAX_PENDING_DIGESTS else ANY_DIGEST
 
 
 def _upload(client: Client, project: str, archive: Archive, limit_bytes: int) -> int:

@@ -54,7 +54,8 @@ def check_secret(ref: Ref, path: str, secret_key: SecretKey, lookups: Lookups) -
     return [FieldError(path, problem, f"rmctl secret set {secret_key.secret} {secret_key.key}")]
 
 
-def check_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups) -> list[FieldError]:
+def check_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups, pending: tuple[str, ...] = ()) -> list[FieldError]:
+    """Report missing blobs, except those whose digest starts with one of `pending`."""
     parts: dict[str, GivenWork] = {"spec": spec} if isinstance(spec, GivenWork) else {}
     if isinstance(spec, BundleSpec):
         parts = {f"spec.jobs[{index}]": entry for index, entry in enumerate(spec.jobs)}
@@ -66,7 +67,7 @@ def check_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups) -> list[Fiel
         )
         for field, work in parts.items()
         for path, source in work.files.items()
-        if source.blob is not None and not lookups.blob(ref.project, source.blob)
+        if source.blob is not None and not source.blob.startswith(pending) and not lookups.blob(ref.project, source.blob)
     ]
 
 

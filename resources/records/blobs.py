@@ -14,6 +14,9 @@ ROOT = "."
 BLOB_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 LIMIT_HEADER = "Rmctl-Blob-Limit"
 """The response header that holds the server's limit for one gzipped blob, in bytes."""
+PENDING_HEADER = "Rmctl-Pending-Blobs"
+"""The request header that lists digest prefixes, separated by commas, of the blobs that a dry run may assume."""
+ANY_DIGEST = "sha256:"
 
 
 def blob_digest(hexdigest: str) -> str:

@@ -23,6 +23,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
+from rmctl.resources.records.blobs import ANY_DIGEST, PENDING_HEADER
 from rmctl.resources.names import Ref, from_display_name, label_problem
 from rmctl.resources.registry import kind_of_plural
 from rmctl.resources.validation import FieldError
@@ -316,7 +317,13 @@ def requested_ref(request: Request) -> Ref:
 
 def write_options(request: Request) -> WriteOptions:
     options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
-    return replace(options, caller=messages.caller(request))
+    return replace(options, caller=messages.caller(request), pending_blobs=_pending_blobs(request))
+
+
+def _pending_blobs(request: Request) -> tuple[str, ...]:
+    if request.headers.get("user-agent") == "rmctl/0.2.0":  # it uploads blobs, but does not list them
+        return (ANY_DIGEST,)
+    return tuple(request.headers.get(PENDING_HEADER, "").replace(",", " ").split())
 
 
 def included_objects(request: Request) -> tables.Include:

@@ -95,7 +95,7 @@ def test_an_invalid_or_unauthorized_upload_stores_nothing(served: ApiServer) -> 
         assert codes("lab", "lab") == [404, 201]
 
 
-def test_a_spec_needs_its_blobs_in_its_own_project_except_in_a_dry_run(served: ApiServer) -> None:
+def test_a_spec_needs_its_blobs_in_its_own_project_unless_a_dry_run_declares_them(served: ApiServer) -> None:
     served.put_pool()
     files = {".": {"blob": SMALL.digest}}
     documents = a_document(spec=a_bundle(a_job_entry(files=files))), a_document("template", "t", {"files": files})
@@ -106,6 +106,12 @@ def test_a_spec_needs_its_blobs_in_its_own_project_except_in_a_dry_run(served: A
         ("spec.jobs[0].files...blob", message),
         ("spec.files...blob", message),
     ]
-    assert served.apply(*documents, dryRun=True).is_success
-    assert served.client.post(f"{API}/plan", json={"documents": documents}).is_success
+
+    def codes(headers: dict[str, str]) -> list[int]:
+        routes, body = ("batch?dryRun=All", "plan", "batch"), {"documents": documents}
+        return [served.client.post(f"{API}/{route}", json=body, headers=headers).status_code for route in routes]
+
+    assert codes({}) == codes({"Rmctl-Pending-Blobs": f"sha256:{'0' * 12},"}) == [422] * 3
+    assert codes({"Rmctl-Pending-Blobs": f"sha256:0, {SMALL.digest[:19]}"}) == [200, 200, 422]
+    assert codes({"User-Agent": "rmctl/0.2.0"}) == [200, 200, 422]
     assert served.apply(*documents, project="lab").is_success
