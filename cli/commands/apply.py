@@ -16,7 +16,7 @@ from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
 from rmctl.cli.client.undoing import await_guards, created_lines, item_name
-from rmctl.cli.client.uploads import upload_missing
+from rmctl.cli.client.uploads import declare_pending, upload_missing
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
@@ -218,6 +218,7 @@ def _upload_blobs(session: Session, manifests: Sequence[Manifest], *, force: boo
 
 def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence[Manifest]) -> Document:
     """Post the documents, along with the session's project as the default for those that specify none."""
+    declare_pending(session.client, (blob for manifest in manifests for blob in manifest.blobs))
     payload = {**body, "documents": [manifest.document for manifest in manifests]}
     secrets = [
         {"document": index, "name": manifest.secret.name, "values": dict(manifest.secret.values)}

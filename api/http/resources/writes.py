@@ -356,8 +356,7 @@ def _check_spec(
     if options.caller is not None:
         projects.check_spec(options.caller, parsed)
     errors += new_value_errors(parsed, None if live is None else live.spec)
-    if not options.dry_run:  # clients upload nothing for a dry run
-        errors += check_blobs(ref, parsed, lookups)
+    errors += check_blobs(ref, parsed, lookups, options.pending_blobs if options.dry_run else ())
     try:
         status = _propose_status(ref, spec)
         warnings += admit(ref, parsed, lookups)
