@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import Address
+from rmctl.cli.client.version_skew import with_skew_hint
 from rmctl.cli.errors import ApiStatusError, Cause, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
@@ -112,7 +113,7 @@ class Client:
         data = self._read_body(response)
         document = self._parse_object(data)
         if response.status >= 400:
-            raise error_from_status(response.status, document)
+            raise _error_of(response, document)
         # Once keepalives have started, the status line has been sent, so a later failure is reported in the body.
         if KEEPALIVE_MARK_HEADER in response.headers and document.get("status") == "Failure":
             raise error_from_status(int(document["code"]), document)
@@ -127,7 +128,7 @@ class Client:
         response = self._request_on_shared("GET", _target(path, query), None, "application/json")
         data = self._read_body(response)
         if response.status >= 400:
-            raise error_from_status(response.status, self._parse_object(data))
+            raise _error_of(response, self._parse_object(data))
         headers = {name.lower(): text for name, text in response.headers.items()}
         return data.decode("utf-8", "backslashreplace"), headers
 
@@ -135,7 +136,7 @@ class Client:
         """Send a POST request, write the response body to `file`, and return the headers, keyed by lowercase name."""
         response = self._request_on_shared("POST", path, {}, "application/json", LONG_RESPONSE_TIMEOUT_SECONDS)
         if response.status >= 400:
-            raise error_from_status(response.status, self._parse_object(self._read_body(response)))
+            raise _error_of(response, self._parse_object(self._read_body(response)))
         while chunk := self._read_body(response, CHUNK_BYTES):
             file.write(chunk)
         return {name.lower(): text for name, text in response.headers.items()}
@@ -178,7 +179,7 @@ class Client:
         try:
             response = self._request_on_new(connection, "GET", _target(path, query), None, "application/json")
             if response.status >= 400:
-                raise error_from_status(response.status, self._parse_object(self._read_body(response)))
+                raise _error_of(response, self._parse_object(self._read_body(response)))
             if headers is not None:
                 headers.update({name.lower(): text for name, text in response.headers.items()})
             with response:
@@ -397,6 +398,10 @@ def _target(path: str, query: Mapping[str, str] | None) -> str:
 def _major_version(version: str) -> str:
     """Return the major version, which must match between client and server."""
     return version.partition(".")[0]
+
+
+def _error_of(response: HTTPResponse, status: Document) -> ApiStatusError:
+    return with_skew_hint(error_from_status(response.status, status), response.headers.get(VERSION_HEADER))
 
 
 def error_from_status(code: int, status: dict[str, Any]) -> ApiStatusError:
