@@ -15,6 +15,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.uploads import Sent, upload_missing
+from rmctl.cli.client.version_skew import omit_optional_fields
 from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
 from rmctl.cli.client.watching import Deadline, Topic, watch
 from rmctl.cli.errors import ApiStatusError, UsageError
@@ -44,6 +45,9 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None]) -> Tar
         try:
             session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
         except ApiStatusError as error:
+            if omit_optional_fields(spec(document)["jobs"][0], error):
+                post(**query)
+                return
             if error.reason == "AlreadyExists":
                 hint = f"choose another name, or delete it and its output: rmctl delete {bundle}"
                 error.hint = session.scope_commands(hint)
