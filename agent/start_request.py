@@ -130,8 +130,10 @@ class StartRequest:
     unmasked_env: tuple[str, ...] = ()
     """The secret variables whose values are not masked in the output."""
     referenced_secrets: tuple[str, ...] = ()
-    """The variables that `command` and the probes reference as `${env.NAME}`. If there are any, those fields stay
+    """The variables that the job references as `${env.NAME}`. If there are any, `command` and the probes stay
     unresolved until they are used, because the request is stored on disk."""
+    deferred_env: Mapping[str, str] = field(default_factory=dict)
+    """The variables that reference a secret, which stay unresolved for the same reason. They are not in `env`."""
     private_network: PrivateNetwork | None = None
 
     @property
@@ -157,6 +159,7 @@ class StartRequest:
             "files_version": "",
             "unmasked_env": (),
             "referenced_secrets": (),
+            "deferred_env": {},
             "private_network": None,
         }
         return {

@@ -161,6 +161,8 @@ BATCH = "batch"
 """The driver that marks agents with support for time limits, gangs, arrays and blobs."""
 CONTAINER_OPTIONS = "container-options"
 """The driver that marks agents with support for container options, private networks and probe timeouts."""
+ENV_REFERENCES = "env-references"
+"""The driver that marks agents that substitute secrets in a job's `env`."""
 
 
 def driver_label(driver: str) -> str:
@@ -186,6 +188,8 @@ def label_text(key: str, value: str) -> str:
         return "support for batch jobs (upgrade its agent)"
     if key == driver_label(CONTAINER_OPTIONS):
         return "support for container options (upgrade its agent)"
+    if key == driver_label(ENV_REFERENCES):
+        return "support for secret references in env (upgrade its agent)"
     noun, name = "label", key
     for prefix, word in ((CAPABILITY_PREFIX, "capability"), (DRIVER_PREFIX, "driver")):
         if key.startswith(prefix):

@@ -55,6 +55,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
             *([] if settings.containers_only else [wire.Driver(id="process", version=VERSION, kinds=["command"])]),
             wire.Driver(id="batch", version=VERSION),
             wire.Driver(id="container-options", version=VERSION),
+            wire.Driver(id="env-references", version=VERSION),
         ],
     )
 

@@ -33,7 +33,7 @@ CONTAINER_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
 def resolve_references(request: StartRequest, address: str) -> StartRequest:
     """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference.
 
-    If the command or a probe references a secret, they are left for `with_secrets` to resolve.
+    If the job references a secret, its command, its probes and the variables that do so are left for `with_secrets`.
     """
     values = reference_values(request, address)
     if request.slot:
@@ -41,18 +41,22 @@ def resolve_references(request: StartRequest, address: str) -> StartRequest:
         env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items() if name not in task_env}
         return replace(request, env=env, task_env=task_env)
     probes = [probe for probe in (request.readiness, request.liveness) if probe is not None]
+    deferred = {name: text for name, text in request.env.items() if referenced_variables([text])}
     secrets = referenced_variables(
-        [*request.command, *(text for probe in probes for text in (*probe.exec, probe.http))]
+        [*request.command, *deferred.values(), *(text for probe in probes for text in (*probe.exec, probe.http))]
     )
-    env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items()}
-    request = replace(request, env=env, referenced_secrets=secrets)
+    env = {name: fill(text, values, f"env.{name}") for name, text in request.env.items() if name not in deferred}
+    request = replace(request, env=env, deferred_env=deferred, referenced_secrets=secrets)
     return request if secrets else _resolve_commands(request, values)
 
 
 def with_secrets(request: StartRequest, secrets: Mapping[str, str], address: str) -> StartRequest:
-    """Resolve a command and probes that reference secrets. The result must not be stored. Raises InvalidSpec."""
+    """Resolve the fields that wait for secrets. The result must not be stored. Raises InvalidSpec."""
     values = deferred_values(request, secrets, address)
-    return _resolve_commands(request, values) if values else request
+    if not values:
+        return request
+    env = {name: fill(text, values, f"env.{name}") for name, text in request.deferred_env.items()}
+    return _resolve_commands(replace(request, env={**request.env, **env}), values)
 
 
 def deferred_values(request: StartRequest, secrets: Mapping[str, str], address: str) -> Mapping[str, str]:
@@ -136,14 +140,16 @@ def build(
     """Build a job's environment. Raises InvalidSpec.
 
     In increasing order of precedence, it consists of variables inherited from the agent's environment (`agent`), the
-    job's variables, and those set by rmctl. `node_gpus` holds the IDs of all GPUs that the node reports.
+    job's variables, and those set by rmctl. `node_gpus` holds the IDs of all GPUs that the node reports. Without
+    `secrets`, the variables that reference them are omitted.
     """
+    env = with_secrets(request, secrets, address).env if secrets and request.deferred_env else request.env
     inherited = {
         name: text
         for name, text in agent.items()
         if (name in INHERITED or name.startswith(INHERITED_PREFIX)) and name not in request.task_env
     }
-    for field, variables in (("env", request.env), ("env", request.task_env), ("secretEnv", secrets)):
+    for field, variables in (("env", env), ("env", request.task_env), ("secretEnv", secrets)):
         for name, text in variables.items():
             _check_variable(field, name, text, CONTAINER_NAME if request.image else NAME)
     provided = {
@@ -165,7 +171,7 @@ def build(
         provided["RM_GPU_INDEX"] = str(request.gpu_index)
     return (
         inherited
-        | dict(request.env)
+        | dict(env)
         | dict(secrets)
         | _visible_gpus(request.devices, node_gpus)
         | provided

@@ -520,8 +520,8 @@ class Work(Frozen):
     """Environment variables. Names that start with `RM_` or `NORSK_` are reserved, and only a container's may contain
     `.` or `-`. On a node with GPUs, rmctl overrides `CUDA_VISIBLE_DEVICES` and `NVIDIA_VISIBLE_DEVICES`."""
     secret_env: Annotated[dict[Text, SecretVariable], AfterValidator(_environment)] = Field(default_factory=dict)
-    """Environment variables whose values are read from secrets when the job starts. `command` and the probes can
-    reference them as `${env.NAME}`."""
+    """Environment variables whose values are read from secrets when the job starts. `command`, `env` and the probes
+    can reference them as `${env.NAME}`."""
     parameters: dict[Text, Parameter] = Field(default_factory=dict)
     """Values for `${param.NAME}` references. Each is also passed to the job as the environment variable
     `RM_PARAM_NAME`, in upper case."""
@@ -575,6 +575,10 @@ class Work(Frozen):
     def referenced_secrets(self) -> tuple[str, ...]:
         """The variables that are referenced as `${env.NAME}`."""
         return referenced_variables(text for _, text in self.texts_with_references())
+
+    @property
+    def has_secrets_in_env(self) -> bool:
+        return bool(self.secret_env and referenced_variables(self.env.values()))
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
         """Yield (field, text) for each string subject to `${…}` substitution. Strings with no `$` may be skipped."""

@@ -106,8 +106,8 @@ def _job_findings(work: Work) -> Iterator[Finding]:
         for name in dict.fromkeys(reference_names(text)):
             escaped = f"use $${{{name}}} to pass it through literally"
             if name.startswith(SECRET_VARIABLE):
-                if field.startswith(("env.", "files.")):
-                    yield Finding(field, text, f"${{{name}}} is only available in command and probes; {escaped}")
+                if field.startswith("files."):
+                    yield Finding(field, text, f"${{{name}}} is only available in command, env and probes; {escaped}")
             elif name not in KNOWN and not name.startswith(PARAMETER) and job_reference(name) is None:
                 message = f"unknown reference ${{{name}}}: only {REPLACED} are substituted; {escaped}"
                 yield Finding(field, text, message)

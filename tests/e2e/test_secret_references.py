@@ -1,4 +1,4 @@
-"""A secret's `mask` and `revision`, and `${env.NAME}` in commands and probes, with a real server and agent."""
+"""A secret's `mask` and `revision`, and `${env.NAME}` in commands, variables and probes, with a real server and agent."""
 
 from __future__ import annotations
 
@@ -25,19 +25,20 @@ spec:
       command:
         - sh
         - -c
-        - 'test "$1" = "$PASSWORD" && echo "$1 on $HOST, $(cat motd), $2 $3" && exec sleep 1000'
+        - 'test "$1" = "$PASSWORD" && echo "$1 on $HOST, $(cat motd), $2 $3 $URL" && exec sleep 1000'
         - sh
         - ${env.PASSWORD}
         - $${env.PASSWORD}
         - ${param.literal}
       parameters: {literal: "${env.PASSWORD}"}
+      env: {URL: "db://shop:${env.PASSWORD}@${env.HOST}/$${x}"}
       secretEnv:
         PASSWORD: {secret: shop, key: password, revision: REVISION}
         HOST: {secret: shop, key: host, mask: false}
       files:
         motd: {secret: shop, key: motd, mask: false}
       readiness:
-        exec: [sh, -c, 'test "$0" = "$PASSWORD" && touch probed', "${env.PASSWORD}"]
+        exec: [sh, -c, 'test "db://shop:$0@$HOST" = "$${URL%/*}" && touch probed', "${env.PASSWORD}"]
         periodSeconds: 0.1
     - jobName: web
       command: [sleep, "1000"]
@@ -74,7 +75,7 @@ def shop() -> Iterator[Fleet]:
 
 
 def test_references_are_filled_once_and_only_masked_secrets_are_hidden(shop: Fleet) -> None:
-    expected = "*** on db.example, welcome back, ${env.PASSWORD} ${env.PASSWORD}\n"
+    expected = "*** on db.example, welcome back, ${env.PASSWORD} ${env.PASSWORD} db://shop:***@db.example/${x}\n"
     assert shop.rmctl("logs", "shop/db").out == expected
 
 
@@ -96,7 +97,9 @@ def test_a_new_revision_restarts_only_the_job_that_names_it(shop: Fleet) -> None
         ('command: [echo, "${env.X}"]', 'command[1]: ${env.X} has no value: "X" is not in secretEnv'),
         ('command: ["${env.HOST}"]', "command[0]: ${env.HOST} cannot be part of the program's name"),
         ('command: [echo, "${env.HOST}"], tasks: 2', "command[1]: ${env.HOST} cannot be combined with tasks"),
-        ('command: [env], env: {A: "${env.HOST}"}', "env.A: ${env.HOST} is only available in command and probes"),
+        ('command: [env], env: {A: "${env.B}", B: b}', 'env.A: ${env.B} has no value: "B" is not in secretEnv'),
+        ('command: [env], env: {A: "${env.HOST}"}, tasks: 2', "env.A: ${env.HOST} cannot be combined with tasks"),
+        ('command: [env], files: {a: {text: "${env.HOST}", fill: true}}', "files.a.text: ${env.HOST} is only"),
         ("command: [env], files: {a: {text: b, mask: false}}", "files.a.mask: requires secret and key"),
     ],
 )
@@ -111,7 +114,8 @@ bundleId: boxed
 jobs:
   - jobName: db
     image: IMAGE
-    command: [sh, -c, 'test "$0" = "$PASSWORD" && exec busybox sleep 1000', "${env.PASSWORD}"]
+    command: [sh, -c, 'test "$0 $URL" = "$PASSWORD db:$PASSWORD" && exec busybox sleep 1000', "${env.PASSWORD}"]
+    env: {URL: "db:${env.PASSWORD}"}
     secretEnv: {PASSWORD: {secret: shop, key: password}}
     readiness: {exec: [sh, -c, 'test "$0" = "$PASSWORD" && : >/rmctl/probed', "${env.PASSWORD}"], periodSeconds: 0.2}
     stopGraceSeconds: 0

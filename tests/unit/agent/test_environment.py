@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.jobs.environment import build, fill, resolve_references
+from rmctl.agent.jobs.environment import build, fill, resolve_references, with_secrets
 from rmctl.agent.start_request import Probe
 from tests.unit.agent.orders import an_order
 
@@ -144,3 +144,14 @@ def test_env_and_secrets_do_not_override_the_gpu_assignment(
     order = an_order(devices=devices, env={"CUDA_VISIBLE_DEVICES": "0"})
     env = build(order, {"NVIDIA_VISIBLE_DEVICES": "all"}, {}, address="", node_gpus=node_gpus)
     assert (env["CUDA_VISIBLE_DEVICES"], env["NVIDIA_VISIBLE_DEVICES"]) == visible
+
+
+def test_a_secret_in_a_variable_is_in_the_environment_but_not_in_the_stored_request():
+    order = an_order(command=("run", "${node.address}"), env={"URL": "u:${env.PW}@${node.address}", "A": "$${env.PW}"})
+    request = resolve_references(order, "10.0.0.1")
+    env = build(request, {"PW": "${env.PW}!"}, {}, address="10.0.0.1")
+    assert (env["URL"], env["A"]) == ("u:${env.PW}!@10.0.0.1", "${env.PW}")
+    assert request.to_document()["deferred_env"] == {"URL": order.env["URL"]}
+    assert "URL" not in build(request, {}, {}, address="10.0.0.1")
+    with pytest.raises(InvalidSpec, match=r"^env\.URL: unknown reference"):
+        with_secrets(request, {}, "10.0.0.1")
