@@ -15,6 +15,7 @@ from rmctl.placement import (
     BATCH,
     CONTAINER,
     CONTAINER_OPTIONS,
+    ENV_REFERENCES,
     PROCESS,
     Amounts,
     DeviceView,
@@ -69,6 +70,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         PROCESS: not machine.containers_only,
         BATCH: True,
         CONTAINER_OPTIONS: True,
+        ENV_REFERENCES: True,
         CONTAINER: machine.containers,
     }
     drivers = [driver for driver, is_enabled in enabled.items() if is_enabled]
