@@ -19,6 +19,7 @@ from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import Preview, preview
 from rmctl.placement import planner
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, Deferred, Rejected
 from rmctl.resources.records.task_report import TaskResult
@@ -290,6 +291,20 @@ def test_the_audit_after_a_restore_lists_the_tasks_that_may_run_again(fleet: Arr
     with fleet.store.read() as tx:
         (finding,) = restart_audit.audit(tx)
     assert finding.message == "job/lab/primary/sweep runs 4 tasks that may have run since the backup"
+
+
+def test_a_plan_stops_placing_the_slots_of_arrays_without_a_count(fleet: ArrayFleet) -> None:
+    fleet.submit(1)
+    entries = a_job_entry("open", tasks=9, requiredCapacity=0.1), a_job_entry("two", tasks=9, count=2, requiredCapacity=0.1)
+    bundle = replace(fleet.get(BUNDLE), spec=BundleSpec.model_validate(a_bundle(*entries)))
+    with fleet.store.read() as tx:
+        planned = fleet_after(tx, [bundle], fleet.manager.fleet)
+        planned.further_slots = MAX_SLOTS - 3
+        previews = preview(tx, bundle, fleet.manager.fleet, planned)
+    assert [job.tasks for job in previews if job.tasks] == [
+        "9 tasks to run, at least 4 at a time",
+        "9 tasks to run, 2 at a time",
+    ]
 
 
 def test_a_plan_counts_the_tasks_left_to_run_and_repeats_none(fleet: ArrayFleet) -> None:

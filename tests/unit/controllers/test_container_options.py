@@ -15,6 +15,7 @@ from rmctl.agent.start_request import JobFile, from_document, from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.scheduling.placement_requests import _agent_labels
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
@@ -209,6 +210,12 @@ def test_a_container_feature_is_rejected_where_it_cannot_work(fields: dict[str, 
 )
 def test_a_feature_that_an_older_agent_would_ignore_needs_a_new_agent(fields: dict[str, Any]) -> None:
     assert spec_of(**fields).needs_container_options
+
+
+@pytest.mark.parametrize(("text", "needs_driver"), [("u:${env.PW}", True), ("u:$${env.PW}", False)])
+def test_a_secret_in_env_needs_an_agent_that_substitutes_it(text: str, needs_driver: bool) -> None:
+    spec = spec_of(env={"URL": text}, secretEnv={"PW": {"secret": "s", "key": "k"}})
+    assert ("rmctl/driver.env-references" in _agent_labels(spec)) is needs_driver
 
 
 def test_a_probe_timeout_and_a_dotted_variable_reach_the_agent() -> None:
