@@ -41,7 +41,8 @@ class Tasks(Frozen):
         if self.matrix == {}:
             raise InvalidField("matrix", "must have at least one parameter, as in {lr: [1, 2]}")
         if self.size > MAX_TASKS:
-            raise InvalidField("matrix", f"must have at most {MAX_TASKS} combinations, got {self.size}")
+            got = self.size if self.size < 10**18 else f"about 10^{round(math.log10(self.size))}"
+            raise InvalidField("matrix", f"must have at most {MAX_TASKS} combinations, got {got}")
         return self
 
     @property

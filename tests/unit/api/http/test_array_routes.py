@@ -110,6 +110,7 @@ def test_the_page_shows_progress_and_links_to_the_logs_of_failed_tasks(served: A
         ({"tasks": {"matrix": {}}}, "tasks.matrix: must have at least one parameter"),
         ({"tasks": {"matrix": {"lr": []}}}, "tasks.matrix.lr"),
         ({"tasks": {"matrix": {name: list(range(101)) for name in "abc"}}}, "at most 1000000 combinations"),
+        ({"tasks": {"matrix": {f"p{name}": list(range(10)) for name in range(5000)}}}, "got about 10^5000"),
         ({"tasks": {"list": [{"lr": [1]}]}}, "tasks.list[0].lr"),
         ({"tasks": {"total": 2, "retries": 101}}, "tasks.retries"),
         ({"tasks": 2, "count": 10_001}, "count"),
