@@ -17,6 +17,7 @@ from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_va
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec, UpdateRule
+from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.records.blobs import blob_digest
 from rmctl.resources.validation import Invalid, parse
@@ -66,6 +67,8 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     for step in () if password_names else (_add_jobs, _collect_passwords, _translate_jobs, *BUNDLE_STEPS):
         with bundle.reporting():
             step(bundle)
+        if not bundle.jobs:
+            break
     document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": _spec(bundle, pool)}
     conversion = Conversion(
         name, document, project.directory, bundle.secret_name, bundle.secret_values, (), dict(_origins(bundle))
@@ -122,6 +125,9 @@ def _add_jobs(bundle: BundleDraft) -> None:
                     bundle.warn(service, f'becomes the job "{name}"; use that name in rmctl commands')
     if not bundle.jobs:
         raise Rejected(services, "there are no services to run")
+    if (count := len(bundle.jobs)) > MAX_JOBS_PER_BUNDLE:
+        bundle.jobs.clear()  # some steps compare every pair of services
+        raise Rejected(services, f"has {count} services, but the limit is {MAX_JOBS_PER_BUNDLE}; split the project")
 
 
 def _collect_passwords(bundle: BundleDraft) -> None:

@@ -29,6 +29,8 @@ from rmctl.resources.documents.json import NOT_UNICODE
 from rmctl.resources.documents.text import Lines, Malformed
 from rmctl.resources.documents.yaml import BOOL, FLOAT, NO_BREAK_SPACE, NOT_A_SPACE, NULL, STRING_TAGS, yaml_events
 
+MAX_WRITTEN_VALUES = 100_000
+"""Far more than a bundle's services need, but few enough to parse in seconds."""
 RESET = "!reset"
 OVERRIDE = "!override"
 TYPE_TAGS = tuple(f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float"))
@@ -62,7 +64,7 @@ class _Parser:
     """Aliases share their anchor's nodes, so the expanded size is counted without being built."""
 
     def __init__(self, text: str, file: str, report: Report) -> None:
-        self._events: Iterator[Any] = yaml_events(text)
+        self._events: Iterator[Any] = yaml_events(text, MAX_WRITTEN_VALUES)
         self._file = file
         self._report = report
         self._anchors: dict[str, _Value | None] = {}

@@ -94,14 +94,14 @@ def _parse(text: str) -> list[Parsed]:
     return documents
 
 
-def yaml_events(text: str) -> Iterator[Event]:
+def yaml_events(text: str, limit: int = MAX_EVENTS) -> Iterator[Event]:
     """Yield a bounded number of parser events. Raises Malformed, with an explanation of the syntax error."""
     yaml = YAML(typ="safe", pure=True)
     yaml.Resolver, yaml.Scanner = _Yaml12, _TabScanner
     try:
         for count, event in enumerate(yaml.parse(io.StringIO(text))):
-            if count > MAX_EVENTS:
-                raise Malformed(f"more than {MAX_EVENTS} values", event.start_mark.index)
+            if count > limit:
+                raise Malformed(f"more than {limit} values", event.start_mark.index)
             yield event
     except MarkedYAMLError as error:
         problem = " ".join(str(error.problem or error.context or "invalid YAML").split())

@@ -216,3 +216,12 @@ def test_a_project_without_an_active_service_is_an_error(shop: Shop) -> None:
         "error 1 services: there are no services to run",
         "warning 2 services.web: skipped; enable it with --profile debug",
     ]
+
+
+def test_too_many_services_are_rejected_before_any_is_translated(shop: Shop) -> None:
+    services = "services:\n" + "".join(f"  s{number}: {{image: x}}\n" for number in range(64))
+    assert findings(shop.convert(f"{services}  last: {{image: x, ports: [80]}}")) == [
+        "error 1 services: has 65 services, but the limit is 64; split the project"
+    ]
+    conversion = shop.convert(f"{services}  a: {{image: x, scale: 0}}\n  b: {{image: x, profiles: [debug]}}")
+    assert not any(finding.is_error for finding in conversion.findings)

@@ -300,6 +300,11 @@ def test_unbounded_input_is_rejected(name: str) -> None:
     assert [finding.message for finding in Case.parse(text).load().findings] == [message]
 
 
+def test_parsing_stops_at_the_limit_for_written_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rmctl.cli.compose.yaml_nodes.MAX_WRITTEN_VALUES", 50)
+    assert findings(APP + f"x-a: [{'1,' * 100_000}") == ["compose.yaml:4: more than 50 values"]
+
+
 def test_the_number_and_length_of_messages_are_limited() -> None:
     assert findings(APP + "--- .env\n" + "?\n" * 5000)[1000:] == [".env:1001: stopped after 1000 errors and warnings"]
     assert findings(APP + f"    init: {'a' * 5000}\n") == [
