@@ -29,6 +29,7 @@ from rmctl.cli.compose.strings import literal, rewritten
 
 PROJECT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
+FILE_VARIABLE = "COMPOSE_FILE"
 
 
 @dataclass(frozen=True)
@@ -86,6 +87,38 @@ def load_name(
     return None if report.has_errors or chosen is None else str(chosen.value), report.findings
 
 
+def list_files(
+    directory: Path,
+    *,
+    environment: MappingOf[str, str],
+    read: Callable[[Path], bytes],
+    cwd: Path,
+    env_files: Sequence[Path] = (),
+) -> list[str]:
+    """Return the files that COMPOSE_FILE lists, relative to `directory`. Errors are left for `load` to report."""
+    sources = Sources(read, cwd, environment.get("HOME", ""), Report())
+    listed: list[str] = []
+    with sources.report.limits():
+        listed = _listed_files(_project_variables(sources.resolve(cwd, directory), sources, environment, env_files)[0])
+    return listed
+
+
+def _listed_files(variables: Variables) -> list[str]:
+    separator = _text(variables, "COMPOSE_PATH_SEPARATOR") or ":"
+    return list(filter(None, _text(variables, FILE_VARIABLE).split(separator)))
+
+
+def _project_variables(
+    directory: Path, sources: Sources, environment: MappingOf[str, str], env_files: Sequence[Path]
+) -> tuple[dict[str, tuple[Part, ...]], list[Path]]:
+    """Return the variables, and the paths of the project's env files."""
+    shell = {key: through(Variable(key, Origin.SHELL), [Part(value)]) for key, value in environment.items()}
+    named = [sources.resolve(sources.cwd, file) for file in env_files or _list(shell, "COMPOSE_ENV_FILES")]
+    default = [directory / ".env"] if sources.exists(directory / ".env") else []
+    is_default_disabled = (BOOLEANS | {"1": True}).get(_text(shell, "COMPOSE_DISABLE_ENV_FILE").lower())
+    return _read_variables(named or ([] if is_default_disabled else default), shell, sources), default + named
+
+
 def _read_inputs(
     files: Sequence[Path],
     sources: Sources,
@@ -95,16 +128,15 @@ def _read_inputs(
 ) -> _Inputs:
     paths = [sources.resolve(sources.cwd, file) for file in files]
     directory, start = paths[0].parent, Location(sources.display_name(paths[0]))
-    shell = {key: through(Variable(key, Origin.SHELL), [Part(value)]) for key, value in environment.items()}
-    named = [sources.resolve(sources.cwd, file) for file in env_files or _list(shell, "COMPOSE_ENV_FILES")]
-    default = [directory / ".env"] if sources.exists(directory / ".env") else []
-    is_default_disabled = (BOOLEANS | {"1": True}).get(_text(shell, "COMPOSE_DISABLE_ENV_FILE").lower())
-    variables = _read_variables(named or ([] if is_default_disabled else default), shell, sources)
+    variables, env_paths = _project_variables(directory, sources, environment, env_files)
+    if unread := [file for file in _listed_files(variables) if sources.resolve(directory, file) not in paths]:
+        message = f"{FILE_VARIABLE} also lists {', '.join(unread)}; to merge the files, name each of them with -f"
+        sources.report.warn(start, (), message)
     parsed = [sources.documents(path) for path in paths]
     documents = [document for file_documents in parsed for document in file_documents or ()]
     chosen = _project_name(name, documents, variables, directory, start, sources.report)
     variables[NAME_VARIABLE] = (Part(str(chosen.value)),)
-    return _Inputs(chosen, directory, start, variables, default + named, documents, is_complete=None not in parsed)
+    return _Inputs(chosen, directory, start, variables, env_paths, documents, is_complete=None not in parsed)
 
 
 def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -> Project | None:

@@ -42,11 +42,30 @@ def read_compose(names: Sequence[str], options: ComposeOptions) -> Conversion:
     files: list[Source] = []
     for name in names:
         is_directory = name != "-" and Path(name).is_dir()
-        project = read_project(Path(name)) if is_directory else list(sources([name], allow_utf16=is_compose))
+        if is_directory:
+            project = read_listed_files(Path(name), options) or read_project(Path(name))
+        else:
+            project = list(sources([name], allow_utf16=is_compose))
         if not project:
             raise BadManifest([Problem(safe(name), f"this directory has no {DEFAULT_NAMES[0]}")])
         files += project
     return _convert(files, options)
+
+
+def read_listed_files(directory: Path, options: ComposeOptions) -> list[Source]:
+    """Return the files that COMPOSE_FILE lists for a project directory, if any. Raises BadManifest.
+
+    The shell's variable describes the current directory, so it must not redirect a command that names another one.
+    """
+    cwd, env_files = Path.cwd(), [Path(name) for name in options.env_files or ()]
+    is_current = directory.resolve() == cwd
+    environment = {name: text for name, text in os.environ.items() if is_current or name != loader.FILE_VARIABLE}
+    listed = loader.list_files(directory, environment=environment, read=read_project_file, cwd=cwd, env_files=env_files)
+    paths = [directory / name for name in listed]
+    if paths and paths[0].parent.resolve() != directory.resolve():  # it would be loaded with another .env
+        problem = f'{loader.FILE_VARIABLE} starts with "{listed[0]}", which is in another directory'
+        raise BadManifest([Problem(safe(str(directory)), f"{problem}; name each file with -f, and pass --env-file")])
+    return list(sources(list(map(str, paths)), allow_utf16=is_compose))
 
 
 def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:

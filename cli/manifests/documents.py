@@ -62,7 +62,7 @@ def load(
     manifests: list[Manifest] = []
     compose_files: list[Source] = []
     has_documents = False
-    for source, may_be_compose in _sources(names, recursive):
+    for source, may_be_compose in _sources(names, recursive, compose):
         lines = Lines(source.text)
         documents = None if is_compose(source) else _read_documents(source, lines)
         if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
@@ -85,7 +85,7 @@ def load(
     return manifests
 
 
-def _sources(names: Sequence[str], recursive: bool) -> Iterator[tuple[Source, bool]]:
+def _sources(names: Sequence[str], recursive: bool, options: ComposeOptions) -> Iterator[tuple[Source, bool]]:
     """Yield each file, and whether it may be a compose file.
 
     A compose project's directory stands for its compose file, since its other YAML files belong to the services. In
@@ -94,6 +94,9 @@ def _sources(names: Sequence[str], recursive: bool) -> Iterator[tuple[Source, bo
     for name in names:
         is_directory = name != "-" and Path(name).is_dir()
         if is_directory and (project := read_project(Path(name))):
+            from rmctl.cli.manifests.compose import read_listed_files
+
+            project = read_listed_files(Path(name), options) or project
             print_info(f"{name} is a compose project; reading only {' and '.join(source.name for source in project)}")
             yield from ((source, True) for source in project)
         else:

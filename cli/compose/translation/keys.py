@@ -66,7 +66,10 @@ HEALTHCHECK: Table = {
 DEPLOY: Table = {
     "replicas": CONVERTED,
     "mode": Ignored("the service runs on the bundle's node", ("replicated",)),
-    "placement": Ignored("all services run on one node; choose its pool with --pool"),
+    "placement": Ignored(
+        "all services run on one node, which can be any node in the pool; "
+        "to choose it, set `node: NAME` on a job in the output of `rmctl convert`"
+    ),
     "endpoint_mode": ADDRESSING,
     "labels": LABELS,
     "update_config": ROLLOUT,

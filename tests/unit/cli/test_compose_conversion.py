@@ -225,3 +225,9 @@ def test_too_many_services_are_rejected_before_any_is_translated(shop: Shop) -> 
     ]
     conversion = shop.convert(f"{services}  a: {{image: x, scale: 0}}\n  b: {{image: x, profiles: [debug]}}")
     assert not any(finding.is_error for finding in conversion.findings)
+
+
+def test_a_placement_constraint_draws_a_warning_that_names_the_equivalent(shop: Shop) -> None:
+    (warning,) = findings(shop.service("deploy: {placement: {constraints: [node.hostname==b]}}"))
+    assert warning.startswith("warning 4 services.web.deploy.placement: ignored: ")
+    assert "set `node: NAME` on a job" in warning
