@@ -138,7 +138,8 @@ class Cause(NamedTuple):
 
     def __str__(self) -> str:
         bare = not self.field or self.reason == "FieldValueUnknown"
-        return self.message if bare else f"{self.field}: {self.message}"
+        field = self.field.replace(".files...", '.files["."].')  # the job directory
+        return self.message if bare else f"{field}: {self.message}"
 
 
 class ApiStatusError(CliError):

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from rmctl.cli.errors import UsageError
+from rmctl.cli.manifests.files import GIT
 from rmctl.resources.records.blobs import MAX_ENTRIES, MAX_UNPACKED_BYTES, ROOT, blob_digest, whole_mib
 
 READ_BYTES = 1024 * 1024
 COMPRESSION_LEVEL = 4
-GIT = ".git"
 GIT_TIMEOUT_SECONDS = 120.0
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
 """Git sets these for its hooks, where they would override the repository that contains the directory."""

@@ -155,7 +155,7 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
         raise _field_error(source, lines, parsed, join_path(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, FileOrigin(source.name, lines, parsed, base, flat))
     try:
-        blobs = inline_files(document, source.name)
+        blobs = inline_files(document, source.name, in_work_tree=True)
     except BadFile as error:
         raise BadManifest([Problem(manifest.where(error.field), str(error))]) from None
     yield replace(manifest, blobs=blobs) if blobs else manifest

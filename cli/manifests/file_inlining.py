@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rmctl.cli.errors import BadManifest
-from rmctl.cli.manifests.files import STDIN, read_file
+from rmctl.cli.errors import BadManifest, Cause
+from rmctl.cli.manifests.files import GIT, STDIN, read_file
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
 from rmctl.resources.records.blobs import ROOT
@@ -32,7 +32,7 @@ class BadFile(Exception):
     """A referenced file cannot be sent. `field` is the path of the field that references it."""
 
     def __init__(self, field: str, problem: str) -> None:
-        super().__init__(f"{field}: {problem}")
+        super().__init__(str(Cause(field, problem)))
         self.field = field
         self.problem = problem
 
@@ -43,10 +43,10 @@ class NotText(NamedTuple):
     reason: str
 
 
-def inline_files(document: Document, source: str) -> list[LocalBlob]:
+def inline_files(document: Document, source: str, *, in_work_tree: bool = False) -> list[LocalBlob]:
     """Replace each `from`, and return the blobs that the document now refers to. Raises BadFile.
 
-    `source` is the manifest's path.
+    `source` is the manifest's path. With `in_work_tree`, a path may lead anywhere in the manifest's Git work tree.
     """
     directory = Path() if source == STDIN else Path(source).parent
     archives: dict[Path, Archive] = {}
@@ -61,7 +61,7 @@ def inline_files(document: Document, source: str) -> list[LocalBlob]:
                 raise BadFile(f"{field}.upload", "expected true or false")
             if other := next((key for key in ("text", "blob") if key in rest), None):
                 raise BadFile(field, f"has both {other} and from; remove one of them")
-            path = _locate(directory, local, f"{field}.from")
+            path = _locate(directory, local, f"{field}.from", in_work_tree=in_work_tree)
             if name == ROOT and path.is_file():
                 raise BadFile(f"{field}.from", f'"{local}" must be a directory, because "." is the job directory')
             text = NotText("has upload: true") if upload else _read_text(path, local, f"{field}.from", limit)
@@ -89,12 +89,19 @@ def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any], int]]:
             yield f"{path}.files", files, MAX_TEMPLATE_FILE_BYTES if part is spec else MAX_BUNDLE_FILE_BYTES
 
 
-def _locate(directory: Path, name: Any, field: str) -> Path:
+def _locate(directory: Path, name: Any, field: str, *, in_work_tree: bool) -> Path:
     if not isinstance(name, str) or not name or "\0" in name:
         raise BadFile(field, "expected a file path")
     path = directory / name
-    if not path.resolve().is_relative_to(directory.resolve()):
-        raise BadFile(field, f'"{name}" is outside the manifest directory')
+    target, base = path.resolve(), directory.resolve()
+    if target.is_relative_to(base):
+        return path
+    root = next((parent for parent in (base, *base.parents) if in_work_tree and (parent / GIT).exists()), None)
+    if root is None:
+        reason = ", which is not in a Git work tree" if in_work_tree else ""
+        raise BadFile(field, f'"{name}" is outside the manifest directory{reason}')
+    if not target.is_relative_to(root) or GIT in target.relative_to(root).parts:
+        raise BadFile(field, f'"{name}" is outside the manifest\'s Git work tree, {root}')
     return path
 
 

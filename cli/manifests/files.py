@@ -20,6 +20,7 @@ MAX_BYTES = 16 * 1024 * 1024
 SUFFIXES = (".json", ".yaml", ".yml")
 PIPE_DIRECTORIES = ("/dev/fd/", "/proc/self/fd/", "/dev/stdin")
 STDIN = "stdin"
+GIT = ".git"
 ERRNO_MESSAGES = {
     errno.ENOENT: messages.NO_FILE,
     errno.ENOTDIR: messages.NO_FILE,

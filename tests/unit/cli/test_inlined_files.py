@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -78,9 +79,9 @@ def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
         ("{from: none}", '.from: "none": no such file'),
         ("{from: ., fill: true}", f'.from: "." is a directory; {ONLY_TEXT}'),
         ("{from: 5}", ".from: expected a file path"),
-        ("{from: ../x}", '.from: "../x" is outside the manifest directory'),
-        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside the manifest directory'),
-        ("{from: link}", '.from: "link" is outside the manifest directory'),
+        ("{from: ../x}", '.from: "../x" is outside the manifest directory, which is not in a Git work tree'),
+        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside the manifest directory, which is not in a Git work tree'),
+        ("{from: link}", '.from: "link" is outside the manifest directory, which is not in a Git work tree'),
         ("{from: binary, fill: true}", f'.from: "binary" contains a NUL byte; {ONLY_TEXT}'),
         ("{from: latin, each: web}", f'.from: "latin" has invalid UTF-8 at byte 1; {ONLY_TEXT}'),
         ("{from: large, fill: true}", f'.from: "large" is 257 KiB, and the limit for text is 64 KiB; {ONLY_TEXT}'),
@@ -100,3 +101,23 @@ def test_a_file_that_cannot_be_inlined_is_reported_with_its_line(tmp_path: Path,
     (problem,) = caught.value.lines()
     position, _, message = problem.partition(": ")
     assert (position.rpartition("/")[2][:12], message) == ("site.yaml:7:", f"spec.jobs[0].files.conf/site.conf{line}")
+
+
+def test_from_may_lead_anywhere_in_the_git_work_tree_but_not_out_of_it(tmp_path: Path) -> None:
+    root, deploy = tmp_path / "shop", tmp_path / "shop/deploy"
+    for directory in (deploy, root / "app"):
+        directory.mkdir(parents=True)
+    subprocess.run(["git", "init", "-q", root], check=True)
+    for file in (root / "app/main.py", tmp_path / "private"):
+        file.write_text("text", encoding="utf-8")
+    (root / "link").symlink_to(tmp_path / "private")
+    assert load_files(deploy, "{from: ../app}") == {"conf/site.conf": {"blob": Archive(root / "app", "app").digest}}
+    assert load_files(deploy, "{from: ../app/main.py}") == {"conf/site.conf": "text"}
+    for name in ("../../private", "../link", "../.git/config"):
+        with pytest.raises(BadManifest, match="is outside the manifest's Git work tree"):
+            load_files(deploy, f"{{from: {name}}}")
+
+
+def test_the_job_directory_is_quoted_in_a_field_path(tmp_path: Path) -> None:
+    with pytest.raises(BadManifest, match=r'spec\.jobs\[0\]\.files\["\."\]\.from: "\.\./app" is outside'):
+        load_files(tmp_path, "a\n        .: {from: ../app}")
