@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.errors import BadEnvironment
+from rmctl.cli.output.terminal import warn
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.blobs import ANY_DIGEST, LIMIT_HEADER, MAX_UNPACKED_BYTES, PENDING_HEADER, short_digest
 from rmctl.resources.records.messages import abridged
@@ -47,6 +48,8 @@ def upload_missing(
     declare_pending(client, (blob for _, blob in blobs))
     for project, (entry, archive) in blobs:
         if (project, archive) not in digests:
+            for warning in archive.warnings():
+                warn(warning)
             code, headers = client.head(paths.blob(project, archive.digest))
             size = None
             if code != 200:

@@ -6,6 +6,7 @@ import gzip
 import hashlib
 import os
 import posixpath
+import shlex
 import stat
 import subprocess
 import tarfile
@@ -17,9 +18,11 @@ from typing import IO, NamedTuple
 from rmctl.cli.errors import UsageError
 from rmctl.cli.manifests.files import GIT
 from rmctl.resources.records.blobs import MAX_ENTRIES, MAX_UNPACKED_BYTES, ROOT, blob_digest, whole_mib
+from rmctl.resources.records.messages import abridged
 
 READ_BYTES = 1024 * 1024
 COMPRESSION_LEVEL = 4
+MAX_NAMED_LINKS = 5
 GIT_TIMEOUT_SECONDS = 120.0
 REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
 """Git sets these for its hooks, where they would override the repository that contains the directory."""
@@ -48,6 +51,7 @@ class Archive:
         self.name = name
         self.ignored: list[str] = []
         self._source = source.resolve()
+        self._links: dict[str, str] = {}
         try:
             self._files = self._list()
         except OSError as error:
@@ -62,6 +66,23 @@ class Archive:
     @property
     def file_count(self) -> int:
         return sum(not stat.S_ISDIR(file.mode) for file in self._files)
+
+    def warnings(self) -> Iterator[str]:
+        """Yield the ways in which the job's copy may differ from what the user expects."""
+        paths = {file.path for file in self._files}
+        ignore_files = [path for path in paths if posixpath.basename(path) == ".gitignore"]
+        if any(not _is_in_work_tree((self._source / path).parent) for path in ignore_files):
+            yield (
+                f"{self.name} is not in a Git work tree, so the files that .gitignore lists are sent too; "
+                f"to leave them out, run `git init {shlex.quote(self.name)}`"
+            )
+        if links := [f"{path} -> {target}" for path, target in self._links.items() if self._dangles(path, paths)]:
+            yield f"{self.name} has symlinks whose targets are not sent: {abridged(links, MAX_NAMED_LINKS)}"
+
+    def _dangles(self, link: str, paths: set[str]) -> bool:
+        named = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._links[link]))
+        resolved = os.path.relpath(os.path.realpath(self._source / link), self._source)
+        return named.startswith(("/", "../")) or (resolved != ROOT and resolved not in paths)
 
     def compress(self, output: IO[bytes], limit_bytes: int) -> None:
         """Write the gzipped archive, and update `digest` in case a file has changed since it was first read."""
@@ -103,7 +124,7 @@ class Archive:
         source = self._source
         if (source / GIT).exists():
             return True
-        if not any((parent / GIT).exists() for parent in source.parents):
+        if not _is_in_work_tree(source):
             return False
         return self._git(source.parent, "check-ignore", "--", f"./{source.name}") == b""
 
@@ -173,6 +194,7 @@ class Archive:
             header.type = tarfile.DIRTYPE
         elif stat.S_ISLNK(file.mode):
             header.type, header.linkname = tarfile.SYMTYPE, os.readlink(path)  # noqa: PTH115 - pathlib normalizes it
+            self._links[file.path] = header.linkname
         yield header.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape")
         if remaining := file.size:
             with path.open("rb") as opened:
@@ -188,6 +210,10 @@ class Archive:
         path = os.path.relpath(error.filename or self._source, self._source)
         name = self.name if path == ROOT else posixpath.join(self.name, path)
         return CannotPack(f"{name} cannot be read: {(error.strerror or str(error)).lower()}")
+
+
+def _is_in_work_tree(directory: Path) -> bool:
+    return any((parent / GIT).exists() for parent in (directory, *directory.parents))
 
 
 def _top_level(path: str) -> str:

@@ -116,3 +116,26 @@ def test_a_directory_past_a_limit_names_its_largest_part(tmp_path: Path, monkeyp
     monkeypatch.setattr(archives, "MAX_ENTRIES", 3)
     with pytest.raises(CannotPack, match=r"^\./src has more than 3 files and directories; largest: ckpt/$"):
         Archive(tmp_path, "./src")
+
+
+@pytest.mark.parametrize("ignore_file", [".gitignore", ".venv/.gitignore"])
+def test_a_gitignore_outside_a_work_tree_draws_a_warning(tmp_path: Path, ignore_file: str) -> None:
+    write(tmp_path, ".env", ignore_file)
+    assert list(Archive(tmp_path, "my src").warnings()) == [
+        (
+            "my src is not in a Git work tree, so the files that .gitignore lists are sent too; "
+            "to leave them out, run `git init 'my src'`"
+        )
+    ]
+    git(tmp_path, "init")
+    assert list(Archive(tmp_path, "my src").warnings()) == []
+
+
+def test_symlinks_whose_targets_are_not_sent_draw_a_warning(tmp_path: Path) -> None:
+    source = write(tmp_path, "data/a", "src/lib/a") / "src"
+    links = {"back": "../src/lib", "data": "../data", "lib/up": "..", "lib64": "lib", "loop": "loop", "ok": "lib64/a"}
+    for name, target in (links | {"mnt": "/mnt", "missing": "gone"}).items():
+        (source / name).symlink_to(target)
+    assert list(Archive(source, "src").warnings()) == [
+        "src has symlinks whose targets are not sent: back -> ../src/lib, data -> ../data, missing -> gone, mnt -> /mnt"
+    ]
