@@ -15,7 +15,8 @@ from rmctl.cli.manifests.compose_options import NO_OPTIONS, ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
 from rmctl.cli.manifests.files import STDIN, Source, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
-from rmctl.cli.output.terminal import print_info, safe
+from rmctl.cli.manifests.parameter_literals import find_changed_literals
+from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.json import read_json
 from rmctl.resources.documents.text import Lines, Malformed, Parsed, join_path
@@ -72,6 +73,9 @@ def load(
             continue
         for parsed in documents:
             has_documents = True
+            for position, warning in () if names_only else find_changed_literals(parsed):
+                line, column = lines.at(position.offset)
+                warn(f"{source.name}:{line}:{column}: {warning}")
             manifests += _resources(source, lines, parsed, parsed.value, "")
     if compose_files:
         from rmctl.cli.manifests.compose import compose_manifest, compose_name_manifest

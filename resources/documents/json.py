@@ -196,6 +196,7 @@ class _Scanner:
             raise position.error(f"{word[0]} is not valid JSON", offset)
         number = NUMBER.fullmatch(word[0])
         if number is not None:
+            position.literal = word[0]
             return _number(number, offset, position), word.end()
         if word[0][0] in "-0123456789":
             raise position.error(f'"{word[0][:40]}" is not a number', offset)

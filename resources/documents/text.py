@@ -51,13 +51,15 @@ class Position:
     itself.
     """
 
-    __slots__ = ("fields", "offset", "parent", "part")
+    __slots__ = ("fields", "literal", "offset", "parent", "part")
 
     def __init__(self, offset: int, parent: Position | None = None, part: str | int = "") -> None:
         self.offset = offset
         self.parent = parent
         self.part = part
         self.fields: dict[str | int, Position] = {}
+        self.literal = ""
+        """A number or boolean as it was written."""
 
     @property
     def path(self) -> str:

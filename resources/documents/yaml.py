@@ -211,7 +211,7 @@ class _Builder:
         if top is not None and isinstance(top.value, dict) and top.key is None:
             self.open_key(top, value, offset)
         elif top is not None or event.value or quoted:
-            self.add(value, offset)
+            self.add(value, offset).literal = event.value if isinstance(value, int | float) else ""
 
     def open_key(self, top: _OpenCollection, key: object, offset: int) -> None:
         if not isinstance(key, str):

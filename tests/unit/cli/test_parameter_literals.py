@@ -1,0 +1,34 @@
+"""Warnings about parameters whose text changes on the way to the job."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from rmctl.cli.manifests.documents import load
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (
+            "kind: bundle\nspec: {jobs: [{tasks: {matrix: {v: [3.9, 3.10, 007, 0x10, 1e3]}}}]}",
+            "2:42: spec.jobs[0].tasks.matrix: the job receives 3.10 as 3.1, 007 as 7, 0x10 as 16, 1e3 as 1000",
+        ),
+        (
+            "bundleId: a\njobs: [{tasks: {list: [{a: True}, {a: True}]}}]",
+            "2:25: jobs[0].tasks.list: the job receives True as true",
+        ),
+        ('{"kind": "template", "spec": {"parameters": {"a": 1.0}}}', "1:46: spec.parameters: the job receives 1.0 as 1"),
+        ("kind: node-service\nspec: {job: {parameters: {a: +1}}}", "2:27: spec.job.parameters: the job receives +1 as 1"),
+        ('kind: template\nspec: {parameters: {a: "3.10", b: 7, c: 0.5, d: true}, stopGraceSeconds: 1.0}', ""),
+        ("kind: gadget\nspec: {parameters: {a: 3.10}}", ""),
+    ],
+)
+def test_a_changed_literal_draws_one_warning_per_field(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, warning: str
+) -> None:
+    (tmp_path / "a.yaml").write_text(text)
+    load([str(tmp_path / "a.yaml")])
+    assert capsys.readouterr().err.partition("a.yaml:")[2].partition("; to pass a value as written")[0] == warning
