@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError as Error
 from rmctl.cli.errors import UsageError
 from rmctl.cli.flags import Flags
+from rmctl.cli.manifests.documents import MAX_SPEC_BYTES
 from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status
@@ -94,9 +96,9 @@ class Client:
         **options: Unpack[Options],
     ) -> Job:
         """Start an array with one task per item of `params`, numbered from 0."""
-        tasks = [_parameters(item, f"params[{index}]") for index, item in enumerate(params)]
-        array = Array({"list": tasks, "retries": retries}, concurrency)
-        return self._start(_one_off(command, options)._replace(array=array))
+        tasks = _read_params(params)
+        array = Array({"list": list(map(_as_sent, tasks)), "retries": retries}, concurrency)
+        return self._start(_one_off(command, options)._replace(array=array), tasks)
 
     def job(self, name: str) -> Job:
         """Return a job that was started earlier, by this class or by `rmctl run`."""
@@ -107,21 +109,22 @@ class Client:
             raise UsageError(f"{bundle} is not a one-off command")
         return Job(bundle.name, self._flags, is_array="tasks" in entries[0])
 
-    def _start(self, run: OneOff) -> Job:
+    def _start(self, run: OneOff, params: Sequence[Mapping[str, Parameter]] = ()) -> Job:
         with Session(self._flags) as session:
             bundle = one_offs.submit(session, run, _report_ignored)
-        return Job(bundle.name, self._flags, is_array=run.array is not None)
+        return Job(bundle.name, self._flags, is_array=run.array is not None, params=params)
 
 
 class Job:
     """A submitted command, gang or array. It keeps running if this process exits."""
 
-    def __init__(self, name: str, flags: Flags, *, is_array: bool) -> None:
+    def __init__(self, name: str, flags: Flags, *, is_array: bool, params: Sequence[Mapping[str, Parameter]] = ()) -> None:
         self.name = name
         """The name of its bundle."""
         self._bundle = target_named(BUNDLE, name)
         self._flags = flags
         self._is_array = is_array
+        self._params = params
 
     def __repr__(self) -> str:
         return f"Job({self.name!r})"
@@ -146,9 +149,14 @@ class Job:
         if status(job)["phase"] == "completed":
             return
         for task in one_offs.list_tasks(session, self._bundle, "failed"):
-            yield Failure(task["index"], task.get("parameters") or {}, describe_result(task), _code(task))
+            yield Failure(task["index"], self._params_of(task), describe_result(task), _code(task))
         for task in one_offs.list_tasks(session, self._bundle, "pending"):
-            yield Failure(task["index"], task.get("parameters") or {}, ready(job).message)
+            yield Failure(task["index"], self._params_of(task), ready(job).message)
+
+    def _params_of(self, task: Document) -> Mapping[str, Parameter]:
+        """Prefer the caller's own values, since some numbers are sent as strings."""
+        index: int = task["index"]
+        return self._params[index] if index < len(self._params) else task.get("parameters") or {}
 
     def logs(self, index: int = 0) -> str:
         """Return the output so far of a task, a rank or the command. Gaps in it are reported on stderr."""
@@ -187,6 +195,28 @@ def _one_off(command: Sequence[str], options: Options) -> OneOff:
     }
     fields: Document = {**options, **converted}
     return OneOff(command, **fields)
+
+
+def _read_params(params: Iterable[Mapping[str, Parameter]]) -> list[dict[str, Parameter]]:
+    """Raises UsageError as soon as the items no longer fit in a spec."""
+    tasks, size = [], 0
+    for index, item in enumerate(params):
+        tasks.append(_parameters(item, f"params[{index}]"))
+        size += len(json.dumps(_as_sent(tasks[-1]), separators=(",", ":"), ensure_ascii=False).encode()) + 1
+        if size > MAX_SPEC_BYTES:
+            raise UsageError(
+                f"params is limited to {format_bytes(MAX_SPEC_BYTES)} of JSON, which its first {index + 1:,} items exceed",
+                hint="split it across several calls, or put the values in a file and pass its directory as `send`",
+            )
+    return tasks
+
+
+def _as_sent(item: Mapping[str, Parameter]) -> dict[str, Parameter]:
+    """Send a float such as 1.0 as a string, because the task would receive the number as `1`."""
+    return {
+        name: repr(float(value)) if isinstance(value, float) and value.is_integer() else value
+        for name, value in item.items()
+    }
 
 
 def _parameters(item: Mapping[str, Parameter], path: str) -> dict[str, Parameter]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import repeat
 from typing import Any
 
 import pytest
 
-from rmctl.client import Client
+from rmctl.client import Client, Error
+from tests.support.fake_api import FakeApi, Response
 
 CLIENT = Client(server="unix:///nonexistent/rmctl.sock")
 
@@ -37,3 +39,16 @@ def test_a_parameter_of_the_wrong_type_is_named(params: Any, message: str) -> No
     with pytest.raises(TypeError) as error:
         CLIENT.map(["true"], params)
     assert str(error.value) == message
+
+
+def test_params_are_read_only_until_they_exceed_the_size_of_a_spec() -> None:
+    with pytest.raises(Error, match="params is limited to .* MiB of JSON, which its first 1,025 items exceed") as error:
+        CLIENT.map(["true"], repeat({"a": "x" * 1015}))
+    assert error.value.hint.startswith("split it across several calls")
+
+
+def test_a_whole_float_is_sent_as_python_prints_it(api: FakeApi) -> None:
+    api.on("POST bundles", Response({}, 201))
+    Client(server=api.address).map(["true"], [{"a": 1.0, "b": 1, "c": 0.5, "d": 1e20, "e": True}], pool="default")
+    (request,) = api.sent("POST", "bundles")
+    assert request.body["spec"]["jobs"][0]["tasks"]["list"] == [{"a": "1.0", "b": 1, "c": 0.5, "d": "1e+20", "e": True}]
