@@ -68,6 +68,7 @@ class NodeServiceSpec(Spec):
             ("runtocompletion", "tasks", "timelimitseconds"),
             "a node service runs continuously; use a bundle for jobs that run to completion",
         ),
+        "files": "a node service gets its files from a template; move the field there, and set job.template",
         "count": "a node service runs exactly one job per node; remove the field",
         "jobname": "a node service's jobs are named after their nodes; remove the field",
         "node": 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"',
