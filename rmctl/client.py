@@ -118,7 +118,9 @@ class Client:
 class Job:
     """A submitted command, gang or array. It keeps running if this process exits."""
 
-    def __init__(self, name: str, flags: Flags, *, is_array: bool, params: Sequence[Mapping[str, Parameter]] = ()) -> None:
+    def __init__(
+        self, name: str, flags: Flags, *, is_array: bool, params: Sequence[Mapping[str, Parameter]] = ()
+    ) -> None:
         self.name = name
         """The name of its bundle."""
         self._bundle = target_named(BUNDLE, name)
@@ -205,7 +207,7 @@ def _read_params(params: Iterable[Mapping[str, Parameter]]) -> list[dict[str, Pa
         size += len(json.dumps(_as_sent(tasks[-1]), separators=(",", ":"), ensure_ascii=False).encode()) + 1
         if size > MAX_SPEC_BYTES:
             raise UsageError(
-                f"params is limited to {format_bytes(MAX_SPEC_BYTES)} of JSON, which its first {index + 1:,} items exceed",
+                f"params is too large: its first {index + 1:,} items exceed the limit of 1 MiB of JSON",
                 hint="split it across several calls, or put the values in a file and pass its directory as `send`",
             )
     return tasks

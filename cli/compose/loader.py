@@ -97,10 +97,9 @@ def list_files(
 ) -> list[str]:
     """Return the files that COMPOSE_FILE lists, relative to `directory`. Errors are left for `load` to report."""
     sources = Sources(read, cwd, environment.get("HOME", ""), Report())
-    listed: list[str] = []
     with sources.report.limits():
-        listed = _listed_files(_project_variables(sources.resolve(cwd, directory), sources, environment, env_files)[0])
-    return listed
+        return _listed_files(_project_variables(sources.resolve(cwd, directory), sources, environment, env_files)[0])
+    return []
 
 
 def _listed_files(variables: Variables) -> list[str]:

@@ -67,7 +67,9 @@ def check_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups, pending: tup
         )
         for field, work in parts.items()
         for path, source in work.files.items()
-        if source.blob is not None and not source.blob.startswith(pending) and not lookups.blob(ref.project, source.blob)
+        if source.blob is not None
+        and not source.blob.startswith(pending)
+        and not lookups.blob(ref.project, source.blob)
     ]
 
 

@@ -162,7 +162,10 @@ def test_a_rejected_batch_stores_no_secret_even_without_the_client_dry_run(shop:
 def test_a_password_that_was_set_by_hand_is_not_overwritten_silently(shop: Shop) -> None:
     assert shop.rmctl("apply -f compose.yaml").code == 0
     path = f"{API}/namespaces/default/secrets/shop-compose/db.DB_PASSWORD"
-    assert shop.server.client.put(path, json={"value": "by-hand"}).json()["revision"] == shop.files.digest("default", "by-hand").scoped
+    assert (
+        shop.server.client.put(path, json={"value": "by-hand"}).json()["revision"]
+        == shop.files.digest("default", "by-hand").scoped
+    )
     refused = shop.rmctl("apply -f compose.yaml")
     assert (refused.code, refused.err.splitlines()[-1]) == (3, "hint: use --force-conflicts to overwrite it")
     assert shop.files.value("default", "shop-compose", "db.DB_PASSWORD") == "by-hand"

@@ -1,4 +1,4 @@
-"""A secret's `mask` and `revision`, and `${env.NAME}` in commands, variables and probes, with a real server and agent."""
+"""A secret's `mask` and `revision`, and `${env.NAME}` in a job's fields, with a real server and agent."""
 
 from __future__ import annotations
 

@@ -23,8 +23,8 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
-from rmctl.resources.records.blobs import ANY_DIGEST, PENDING_HEADER
 from rmctl.resources.names import Ref, from_display_name, label_problem
+from rmctl.resources.records.blobs import ANY_DIGEST, PENDING_HEADER
 from rmctl.resources.registry import kind_of_plural
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION

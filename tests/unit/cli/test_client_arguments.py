@@ -42,7 +42,7 @@ def test_a_parameter_of_the_wrong_type_is_named(params: Any, message: str) -> No
 
 
 def test_params_are_read_only_until_they_exceed_the_size_of_a_spec() -> None:
-    with pytest.raises(Error, match="params is limited to .* MiB of JSON, which its first 1,025 items exceed") as error:
+    with pytest.raises(Error, match="its first 1,025 items exceed the limit of 1 MiB") as error:
         CLIENT.map(["true"], repeat({"a": "x" * 1015}))
     assert error.value.hint.startswith("split it across several calls")
 

@@ -31,7 +31,8 @@ def image_of(name: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "variables", ["COMPOSE_FILE=compose.yaml:prod.yaml", "COMPOSE_PATH_SEPARATOR=,\nCOMPOSE_FILE=./compose.yaml,prod.yaml"]
+    "variables",
+    ["COMPOSE_FILE=compose.yaml:prod.yaml", "COMPOSE_PATH_SEPARATOR=,\nCOMPOSE_FILE=./compose.yaml,prod.yaml"],
 )
 def test_a_directory_stands_for_the_listed_files_and_a_named_file_draws_a_warning(
     shop: Shop, variables: str, capsys: pytest.CaptureFixture[str]

@@ -80,7 +80,10 @@ def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
         ("{from: ., fill: true}", f'.from: "." is a directory; {ONLY_TEXT}'),
         ("{from: 5}", ".from: expected a file path"),
         ("{from: ../x}", '.from: "../x" is outside the manifest directory, which is not in a Git work tree'),
-        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside the manifest directory, which is not in a Git work tree'),
+        (
+            "{from: /etc/hostname}",
+            '.from: "/etc/hostname" is outside the manifest directory, which is not in a Git work tree',
+        ),
         ("{from: link}", '.from: "link" is outside the manifest directory, which is not in a Git work tree'),
         ("{from: binary, fill: true}", f'.from: "binary" contains a NUL byte; {ONLY_TEXT}'),
         ("{from: latin, each: web}", f'.from: "latin" has invalid UTF-8 at byte 1; {ONLY_TEXT}'),

@@ -20,8 +20,14 @@ from rmctl.cli.manifests.documents import load
             "bundleId: a\njobs: [{tasks: {list: [{a: True}, {a: True}]}}]",
             "2:25: jobs[0].tasks.list: the job receives True as true",
         ),
-        ('{"kind": "template", "spec": {"parameters": {"a": 1.0}}}', "1:46: spec.parameters: the job receives 1.0 as 1"),
-        ("kind: node-service\nspec: {job: {parameters: {a: +1}}}", "2:27: spec.job.parameters: the job receives +1 as 1"),
+        (
+            '{"kind": "template", "spec": {"parameters": {"a": 1.0}}}',
+            "1:46: spec.parameters: the job receives 1.0 as 1",
+        ),
+        (
+            "kind: node-service\nspec: {job: {parameters: {a: +1}}}",
+            "2:27: spec.job.parameters: the job receives +1 as 1",
+        ),
         ('kind: template\nspec: {parameters: {a: "3.10", b: 7, c: 0.5, d: true}, stopGraceSeconds: 1.0}', ""),
         ("kind: gadget\nspec: {parameters: {a: 3.10}}", ""),
     ],

@@ -16,7 +16,9 @@ def of_version(version: str, response: Response) -> Response:
 
 
 def create_as_first_release(request: Request) -> Response:
-    fields = [f"spec.jobs[0].{name}" for name in ("runToCompletion", "tasks") if name in request.body["spec"]["jobs"][0]]
+    fields = [
+        f"spec.jobs[0].{name}" for name in ("runToCompletion", "tasks") if name in request.body["spec"]["jobs"][0]
+    ]
     causes = [{"reason": "FieldValueUnknown", "field": field, "message": f"unknown field {field}"} for field in fields]
     return of_version("0.1.0", status(422, "Invalid", "invalid", causes=causes) if causes else Response({}, 201))
 

@@ -19,8 +19,8 @@ from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import Preview, preview
 from rmctl.placement import planner
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_tasks import MAX_SLOTS
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, Deferred, Rejected
 from rmctl.resources.records.task_report import TaskResult
 from rmctl.store import changes, effects, pauses, tasks
@@ -295,7 +295,10 @@ def test_the_audit_after_a_restore_lists_the_tasks_that_may_run_again(fleet: Arr
 
 def test_a_plan_stops_placing_the_slots_of_arrays_without_a_count(fleet: ArrayFleet) -> None:
     fleet.submit(1)
-    entries = a_job_entry("open", tasks=9, requiredCapacity=0.1), a_job_entry("two", tasks=9, count=2, requiredCapacity=0.1)
+    entries = (
+        a_job_entry("open", tasks=9, requiredCapacity=0.1),
+        a_job_entry("two", tasks=9, count=2, requiredCapacity=0.1),
+    )
     bundle = replace(fleet.get(BUNDLE), spec=BundleSpec.model_validate(a_bundle(*entries)))
     with fleet.store.read() as tx:
         planned = fleet_after(tx, [bundle], fleet.manager.fleet)

@@ -41,6 +41,7 @@ def test_nodes_are_selected_by_pool_tier_and_labels(fields, node, selected):
         ({"update": {"maxUnavailable": 0}}, "spec.update.maxUnavailable: must be >= 1, got 0"),
         ({"job": {**JOB, "schedule": {"cron": "* * * * *"}}}, "spec.job.schedule: a node service runs continuously"),
         ({"job": {**JOB, "count": 2}}, "spec.job.count: a node service runs exactly one job per node"),
+        ({"job": {**JOB, "files": {"a": "b"}}}, "spec.job.files: a node service gets its files from a template"),
         (
             {"job": {**JOB, "exclusive": True}},
             "spec.job.exclusive: not supported: a node service runs a single job on each node",

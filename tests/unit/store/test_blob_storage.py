@@ -138,7 +138,9 @@ def test_a_new_blob_is_safe_from_eviction_until_its_spec_has_been_stored(store: 
     upload(store, A, B, C)
     for digest in (A, B):
         document = bundle_with(digest) | {"deleteAfterSeconds": 60}
-        store.write(lambda tx, document=document: resources.request_deletion(tx, resources.create(tx, BUNDLE, document)))
+        store.write(
+            lambda tx, document=document: resources.request_deletion(tx, resources.create(tx, BUNDLE, document))
+        )
     clock.time += 1
     store.write(lambda tx: blobs.touch(tx, "default", B))
     assert [remaining_after_evicting(store, 1) for _ in range(2)] == [(True, [B, C]), (False, [B, C])]
