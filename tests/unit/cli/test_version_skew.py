@@ -37,7 +37,8 @@ def test_run_omits_an_optional_field_but_not_one_that_the_user_asked_for(api: Fa
     ("version", "response", "is_named"),
     [
         ("0.1.0", status(400, "BadRequest", "unknown field projects"), True),
-        ("0.1.0", status(404, "NotFound", "path not found"), True),
+        ("0.1.0", status(404, "NotFound", "there is nothing at this path"), True),
+        ("0.2.0", status(404, "NotFound", "path not found: /a"), True),
         ("0.1.0", status(404, "NotFound", "pool/a not found"), False),
         (VERSION, status(400, "BadRequest", "unknown field projects"), False),
     ],

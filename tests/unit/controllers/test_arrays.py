@@ -296,8 +296,8 @@ def test_the_audit_after_a_restore_lists_the_tasks_that_may_run_again(fleet: Arr
 def test_a_plan_stops_placing_the_slots_of_arrays_without_a_count(fleet: ArrayFleet) -> None:
     fleet.submit(1)
     entries = (
-        a_job_entry("open", tasks=9, requiredCapacity=0.1),
-        a_job_entry("two", tasks=9, count=2, requiredCapacity=0.1),
+        a_job_entry("open", tasks=9, requirements={"requiredCapacity": 0.1}),
+        a_job_entry("two", tasks=9, count=2, requirements={"requiredCapacity": 0.1}),
     )
     bundle = replace(fleet.get(BUNDLE), spec=BundleSpec.model_validate(a_bundle(*entries)))
     with fleet.store.read() as tx:
