@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Mapping as MappingOf
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from rmctl.cli.compose.long_syntax import DOCUMENT
 from rmctl.cli.compose.merging import merge
 from rmctl.cli.compose.nodes import Mapping, Node, Origin, Part, Scalar, Variable, entries_of, find, items_of, value_of
 from rmctl.cli.compose.project import EnvFile, Loaded, Project, SkippedService
-from rmctl.cli.compose.report import Report
+from rmctl.cli.compose.report import LimitExceeded, Report
 from rmctl.cli.compose.scalars import BOOLEANS, Scope
 from rmctl.cli.compose.sources import Sources
 from rmctl.cli.compose.strings import literal, rewritten
@@ -97,7 +98,7 @@ def list_files(
 ) -> list[str]:
     """Return the files that COMPOSE_FILE lists, relative to `directory`. Errors are left for `load` to report."""
     sources = Sources(read, cwd, environment.get("HOME", ""), Report())
-    with sources.report.limits():
+    with suppress(LimitExceeded):
         return _listed_files(_project_variables(sources.resolve(cwd, directory), sources, environment, env_files)[0])
     return []
 

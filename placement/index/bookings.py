@@ -15,6 +15,7 @@ from rmctl.placement.devices.matching import NEUTRAL, DeviceRequest, match_devic
 from rmctl.placement.devices.topology import WHOLE, Topology
 from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.node import Claim, NodeView
+from rmctl.placement.reason_codes import coded
 
 MAX_DEVICES = 16
 MAX_CLAIMS = 32
@@ -185,7 +186,7 @@ class Calendar:
         free = tuple(0 if mask >> index & 1 else units for index, units in enumerate(device_type.free))
         verdict = match_devices(device_type.layout, free, self.want, device_type.labels, binpack=True)
         if verdict.filter:
-            device_match = DeviceMatch(verdict.reason, (), (), NEUTRAL)
+            device_match = DeviceMatch(coded(verdict.reason, verdict.filter), (), (), NEUTRAL)
         else:
             used, total = count_units(self.want, device_type.layout, free)
             device_match = DeviceMatch("", total, used, verdict.score)

@@ -99,7 +99,7 @@ def test_a_new_revision_restarts_only_the_job_that_names_it(shop: Fleet) -> None
         ('command: [echo, "${env.HOST}"], tasks: 2', "command[1]: ${env.HOST} cannot be combined with tasks"),
         ('command: [env], env: {A: "${env.B}", B: b}', 'env.A: ${env.B} has no value: "B" is not in secretEnv'),
         ('command: [env], env: {A: "${env.HOST}"}, tasks: 2', "env.A: ${env.HOST} cannot be combined with tasks"),
-        ('command: [env], files: {a: {text: "${env.HOST}", fill: true}}', "files.a.text: ${env.HOST} is only"),
+        ('command: [env], files: {a: {text: "${env.HOST}", fill: true}}', "files.a: ${env.HOST} is only"),
         ("command: [env], files: {a: {text: b, mask: false}}", "files.a.mask: requires secret and key"),
     ],
 )
