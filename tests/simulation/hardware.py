@@ -101,7 +101,12 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
         capabilities=tuple(options["capability"] or ()),
         labels=dict(map(parse_label, options["label"] or ())),
         devices=tuple(Device(f"GPU-{address}-{index}", "gpu", {"gpuModel": GPU_MODEL}) for index in gpus),
-        drivers=tuple(map(Driver, ("process", "batch", "container-options", *(["container"] if has_engine else [])))),
+        drivers=tuple(
+            map(
+                Driver,
+                ("process", "batch", "container-options", "env-references", *(["container"] if has_engine else [])),
+            )
+        ),
     )
     return BootedAgent(options["node"], token, inventory, polls_notices=options["metadata"] == "ec2")
 
