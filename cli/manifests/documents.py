@@ -15,7 +15,8 @@ from rmctl.cli.manifests.compose_options import NO_OPTIONS, ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
 from rmctl.cli.manifests.files import STDIN, Source, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
-from rmctl.cli.output.terminal import print_info, safe
+from rmctl.cli.manifests.parameter_literals import find_changed_literals
+from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.json import read_json
 from rmctl.resources.documents.text import Lines, Malformed, Parsed, join_path
@@ -62,7 +63,7 @@ def load(
     manifests: list[Manifest] = []
     compose_files: list[Source] = []
     has_documents = False
-    for source, may_be_compose in _sources(names, recursive):
+    for source, may_be_compose in _sources(names, recursive, compose):
         lines = Lines(source.text)
         documents = None if is_compose(source) else _read_documents(source, lines)
         if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
@@ -72,6 +73,9 @@ def load(
             continue
         for parsed in documents:
             has_documents = True
+            for position, warning in () if names_only else find_changed_literals(parsed):
+                line, column = lines.at(position.offset)
+                warn(f"{source.name}:{line}:{column}: {warning}")
             manifests += _resources(source, lines, parsed, parsed.value, "")
     if compose_files:
         from rmctl.cli.manifests.compose import compose_manifest, compose_name_manifest
@@ -85,7 +89,7 @@ def load(
     return manifests
 
 
-def _sources(names: Sequence[str], recursive: bool) -> Iterator[tuple[Source, bool]]:
+def _sources(names: Sequence[str], recursive: bool, options: ComposeOptions) -> Iterator[tuple[Source, bool]]:
     """Yield each file, and whether it may be a compose file.
 
     A compose project's directory stands for its compose file, since its other YAML files belong to the services. In
@@ -94,6 +98,9 @@ def _sources(names: Sequence[str], recursive: bool) -> Iterator[tuple[Source, bo
     for name in names:
         is_directory = name != "-" and Path(name).is_dir()
         if is_directory and (project := read_project(Path(name))):
+            from rmctl.cli.manifests.compose import read_listed_files
+
+            project = read_listed_files(Path(name), options) or project
             print_info(f"{name} is a compose project; reading only {' and '.join(source.name for source in project)}")
             yield from ((source, True) for source in project)
         else:
@@ -152,7 +159,7 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
         raise _field_error(source, lines, parsed, join_path(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, FileOrigin(source.name, lines, parsed, base, flat))
     try:
-        blobs = inline_files(document, source.name)
+        blobs = inline_files(document, source.name, in_work_tree=True)
     except BadFile as error:
         raise BadManifest([Problem(manifest.where(error.field), str(error))]) from None
     yield replace(manifest, blobs=blobs) if blobs else manifest
