@@ -17,7 +17,7 @@ from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import attached_secrets, request_size, writes
+from rmctl.api.http.resources import attached_secrets, pruning, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
@@ -40,7 +40,7 @@ from rmctl.store.specs.generations import OPERATIONS
 
 T = TypeVar("T")
 MAX_DOCUMENTS = 5000
-KEYS = ("documents", "fieldManager", "force", "dryRun", "project", "undoOnFailure", "secrets")
+KEYS = ("documents", "fieldManager", "force", "dryRun", "project", "undoOnFailure", "secrets", "prune")
 SET_SECRETS = roles.permission_for(f"{roles.SECRETS}/{{name}}/{{key}}", "PUT")
 DocumentProblems = list[tuple[int, Problem]]
 
@@ -49,6 +49,7 @@ class Batch(NamedTuple):
     options: WriteOptions
     submissions: list[Submission]
     rehearse: bool
+    prune: pruning.Prune | None
 
 
 class BatchRoutes(RouteGroup):
@@ -59,7 +60,8 @@ class BatchRoutes(RouteGroup):
 
     async def post(self, request: Request) -> Response:
         wants_admission = queries.flag(request.query_params, "admission")
-        options, submissions, rehearse = await read_request(request, self._services.secrets, planned=wants_admission)
+        batch = await read_request(request, self._services.secrets, planned=wants_admission)
+        options, submissions, rehearse, prune = batch
         caller = messages.caller(request)
         if wants_admission and not options.dry_run:
             raise bad_request("admission: requires dryRun; or use `POST /apis/rmctl/v1/plan`, which is read-only")
@@ -75,21 +77,23 @@ class BatchRoutes(RouteGroup):
         # side effects outside the store. If it raises, all of its writes are rolled back and the error is the response.
         def apply_and_audit(
             tx: Tx,
-        ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str]]:
+        ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str], Document]:
             fleet = copy_fleet(tx, self._services) if wants_admission else None
             written = apply(tx, submissions, options, self._services.criteria, audited=caller, rehearsal=rehearsal)
+            pruned = pruning.run(tx, prune, options, fleet)
             changed = [(result.resource, result.outcome == "configured" and result.spec_changed) for result in written]
             return (
                 written,
                 None if fleet is None else preview_admission(tx, self._services, fleet, written, caller),
                 pause_warnings(tx),
                 guard_batch(tx, caller, changed, options.undo_timeout_seconds) if not options.dry_run else [],
+                pruned,
             )
 
-        written, preview, pause_notices, guards = await self._threads.write(
+        written, preview, pause_notices, guards, pruned = await self._threads.write(
             apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
-        respond = partial(_response, written, preview, pause_notices, guards)
+        respond = partial(_response, written, preview, pause_notices, guards, pruned)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
     async def _store_secret_values(self, submissions: Sequence[Submission], options: WriteOptions) -> None:
@@ -117,6 +121,7 @@ def _response(
     preview: AdmissionPreview | None,
     pause_notices: Sequence[str],
     guards: list[str],
+    pruned: Document,
 ) -> Response:
     warnings = [
         *pause_notices,
@@ -127,7 +132,7 @@ def _response(
         body["admission"] = preview.admission
     if guards:
         body["undoGuards"] = guards
-    return messages.json_response(body, warnings=warnings)
+    return messages.json_response(body | pruned, warnings=warnings)
 
 
 async def read_request(request: Request, files: SecretFiles | None, *, planned: bool) -> Batch:
@@ -141,7 +146,7 @@ async def read_request(request: Request, files: SecretFiles | None, *, planned: 
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
         rehearse = request_size.needs_rehearsal(specs, request_size.check(specs, planned=planned))
-        return Batch(options, submissions, rehearse), body.get("secrets")
+        return Batch(options, submissions, rehearse, pruning.read(body, submissions)), body.get("secrets")
 
     batch, entries = await messages.parse_with(read, await messages.body(request))
     if entries is None:

@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages, queries, roles
 from rmctl.api.http.notices import pause_warnings
-from rmctl.api.http.resources import batch, writes
+from rmctl.api.http.resources import batch, pruning, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.services import Caller, Services
@@ -75,7 +75,7 @@ class PlanRoutes(RouteGroup):
         Jobs that would stop or restart release their capacity first. The documents are then placed in order, each
         allocating its capacity before the next is placed.
         """
-        options, submissions, _ = await batch.read_request(request, self._services.secrets, planned=True)
+        options, submissions, _, prune = await batch.read_request(request, self._services.secrets, planned=True)
         options = replace(options, dry_run=True)
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
 
@@ -93,6 +93,7 @@ class PlanRoutes(RouteGroup):
             for name, previewed in catalogs.items():
                 use_in_draft(tx, name, previewed)
             results = batch.apply(tx, submissions, options, self._services.criteria)
+            pruned = pruning.run(tx, prune, options, fleet)
             warnings = [
                 batch.prefix_warning(result.resource.ref, text) for result in results for text in result.warnings
             ]
@@ -102,7 +103,7 @@ class PlanRoutes(RouteGroup):
             if summaries := catalog_summaries(pools, catalogs):
                 plan["catalogs"] = summaries
                 warnings += catalog_warnings(summaries)
-            return messages.json_response(plan, warnings=(*pause_warnings(tx), *warnings))
+            return messages.json_response(plan | pruned, warnings=(*pause_warnings(tx), *warnings))
 
         return await self._threads.write(apply_and_preview, dry_run=True)
 
