@@ -11,13 +11,23 @@ import typer
 
 from rmctl.cli import messages
 from rmctl.cli.client import paths
-from rmctl.cli.client.compose_bundles import choose_pool, endpoint_lines, load_manifests, refuse_data_loss
+from rmctl.cli.client.compose_bundles import DEFAULT_POOL, choose_pool, endpoint_lines, load_manifests, refuse_data_loss
 from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.kinds import POOL
+from rmctl.cli.client.pruning import (
+    NO_PRUNING,
+    PruneFlag,
+    PruneOptions,
+    PruneSelector,
+    pruned_field,
+    pruned_items,
+    pruned_lines,
+)
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
 from rmctl.cli.client.undoing import await_guards, created_lines, item_name
 from rmctl.cli.client.uploads import upload_missing
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal, await_ready
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
     UNSCHEDULABLE,
@@ -47,9 +57,10 @@ from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, restart_lines, volume_name
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import launch_lines, preview_lines
-from rmctl.cli.views.wire import Document, spec, title
+from rmctl.cli.views.wire import Document, ready, spec, title
+from rmctl.resources.commands import command
 from rmctl.resources.names import display_ref
-from rmctl.resources.records.messages import abridged
+from rmctl.resources.records.messages import abridged, ask_administrator
 
 MANAGER = "rmctl"
 NOT_FOUND = 404
@@ -86,6 +97,8 @@ def apply(
     undo_on_failure: Annotated[
         bool, typer.Option("--undo-on-failure", help="with --wait: make the server revert the changes if they fail")
     ] = False,
+    prune: PruneFlag = False,
+    selector: PruneSelector = "",
     env_files: EnvFiles = None,
     profiles: Profiles = None,
     pool: ComposePool = "",
@@ -94,8 +107,8 @@ def apply(
 ) -> int:
     """Create or update resources from manifests and compose files. If any document is invalid, nothing is stored.
 
-    Compose files are merged in order, and become one bundle. Exits 2 if that would delete a volume, unless
-    --delete-volumes is passed.
+    Compose files are merged in order, and become one bundle. Exits 2 if a compose file or --prune would delete a
+    volume, unless --delete-volumes is passed.
 
     With --wait, exits 7 on timeout and 8 as soon as a resource is stalled. With --undo-on-failure, exits 8 in both
     cases.
@@ -107,36 +120,38 @@ def apply(
         raise UsageError(messages.DRY_RUN.format(text=dry_run))
     if undo_on_failure and (dry_run or not wait):
         raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
+    pruning = PruneOptions(prune, selector)
+    pruning.check_flags(
+        conflicting="--undo-on-failure" if undo_on_failure else "--dry-run=client" * (dry_run == "client")
+    )
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
+    pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
     if compose is not None and dry_run != "client":
         choose_pool(session, manifests)
         if not delete_volumes:
             planned = send(session, manifests, dry_run=True, force=force_conflicts)
             refuse_data_loss(planned, alternative="keep a service that mounts each volume")
-    admission: Document = {}
-    guards: list[str] = []
+    body = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
+    body |= pruning.request_fields(delete_volumes=delete_volumes)
+    response: Document
     if dry_run == "client":
-        items = _check_offline(manifests)
+        response = {"items": _check_offline(manifests)}
     elif dry_run == "server":
-        body = {"fieldManager": MANAGER, "dryRun": True, "force": force_conflicts}
         response = _post(session, f"{paths.BATCH}?admission=true", body, manifests)
-        items = response.get("items", [])
-        admission = _admission(response)
     else:
-        body = {"fieldManager": MANAGER, "dryRun": False, "force": force_conflicts}
         undo = {"undoOnFailure": {"timeoutSeconds": timeout_seconds}} if undo_on_failure else {}
         _upload_blobs(session, manifests, force=force_conflicts)
         response = _post(session, paths.BATCH, body | undo, manifests)
-        items, guards = response.get("items", []), response.get("undoGuards", [])
+    items, admission = response.get("items", []), _admission(response)
     if output_format in ("json", "yaml"):
-        emit({"items": items, **admission}, output_format)
+        emit({"items": items, **admission, **pruned_field(response)}, output_format)
     else:
-        _print_changes(items, output_format, f" ({dry_run} dry run)" if dry_run else "")
+        _print_changes(response, output_format, f" ({dry_run} dry run)" if dry_run else "")
     for entry in admission.get("admission", {}).get("unplaceable", ()):
         warn(f"{_unschedulable_name(entry)} would be unschedulable: {entry.get('reason')}")
     if wait and not dry_run:
-        _await_apply(session, items, guards, timeout_seconds, undo_on_failure=undo_on_failure)
+        _await_apply(session, response, timeout_seconds, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
         return 0
     if compose is not None:
@@ -154,13 +169,12 @@ def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> N
         print_info(session.scope_commands(advice))
 
 
-def _await_apply(
-    session: Session, items: Sequence[Item], guards: Sequence[str], timeout_seconds: float, *, undo_on_failure: bool
-) -> None:
-    """Wait for the applied resources and report the outcome.
+def _await_apply(session: Session, response: Document, timeout_seconds: float, *, undo_on_failure: bool) -> None:
+    """Wait until the applied resources are ready and the pruned ones are gone, and report the outcome.
 
     The server undoes a failed change whether or not this command is still running.
     """
+    items, guards, deadline = response.get("items", []), response.get("undoGuards", []), session.now() + timeout_seconds
     failure: Stalled | TimedOut | None = None
     try:
         await_ready(session, [_target(session, item) for item in items], timeout_seconds)
@@ -177,6 +191,8 @@ def _await_apply(
             if item.get("secret") and item["outcome"] == "configured":
                 warn(f"undo does not revert secret values: secret {item['secret']['name']} keeps the new ones")
         raise Stalled(error.message, hint=error.hint) from None
+    if pruned := [_target(session, item) for item in pruned_items(response)]:
+        await_goal(session, pruned, DeletedGoal(), max(1, round(deadline - session.now())))
 
 
 def _admission(response: Document) -> Document:
@@ -237,8 +253,8 @@ def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence
         raise BadManifest(locate_causes(error.causes, manifests), hint=error.hint) from None
 
 
-def _print_changes(items: Sequence[Item], output_format: str, suffix: str) -> None:
-    for item in items:
+def _print_changes(response: Document, output_format: str, suffix: str) -> None:
+    for item in response.get("items", ()):
         name = safe(item_name(item))
         if output_format == "name":
             out(name)
@@ -251,6 +267,8 @@ def _print_changes(items: Sequence[Item], output_format: str, suffix: str) -> No
             print_info(text)
         if item.get("hint"):
             print_info(f"hint: {item['hint']}")
+    for line in pruned_lines(response, f"pruned{suffix}"):
+        (print_info if output_format == "name" else out)(line)  # a script may wait for the names on stdout
 
 
 def _secret_lines(item: Item, verb: str) -> Iterator[str]:
@@ -283,6 +301,8 @@ def diff(
     force_conflicts: Annotated[
         bool, typer.Option(show_default=False, help="compare as if --force-conflicts were passed to apply")
     ] = False,
+    prune: PruneFlag = False,
+    selector: PruneSelector = "",
     env_files: EnvFiles = None,
     profiles: Profiles = None,
     pool: ComposePool = "",
@@ -291,16 +311,23 @@ def diff(
     """Show what `apply` would change, line by line. Exits 1 if there are differences."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
+    pruning = PruneOptions(prune, selector)
+    pruning.check_flags()
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
+    pruning.check_input(files, manifests)
     choose_pool(session, manifests)
-    items = send(session, manifests, dry_run=True, force=force_conflicts)
-    pairs = [(_fetch_live(session, item), item) for item in items]
+    body = {"fieldManager": MANAGER, "dryRun": True, "force": force_conflicts}
+    response = _post(session, paths.BATCH, body | pruning.request_fields(delete_volumes=True), manifests)
+    pairs = [(_fetch_live(session, item), item) for item in response.get("items", [])]
     if output_format:
-        emit({"items": [_diff_document(live, item) for live, item in pairs]}, output_format)
+        emit({"items": [_diff_document(live, item) for live, item in pairs], **pruned_field(response)}, output_format)
     else:
         for live, item in pairs:
             _print_diff(live, item)
-    return FOUND_DIFFERENCES if any(item.get("secret") or _diff_lines(live, item) for live, item in pairs) else 0
+        for line in pruned_lines(response, "would be pruned"):
+            print_info(line)
+    differs = pruned_items(response) or any(item.get("secret") or _diff_lines(live, item) for live, item in pairs)
+    return FOUND_DIFFERENCES if differs else 0
 
 
 def _fetch_live(session: Session, item: Item) -> Document | None:
@@ -361,14 +388,17 @@ def plan(
         bool, typer.Option("--trace", help="show why each node was chosen or rejected for each job")
     ] = False,
     exit_code: Annotated[bool, typer.Option("--exit-code", help="exit 1 if anything would change")] = False,
+    prune: PruneFlag = False,
+    selector: PruneSelector = "",
     env_files: EnvFiles = None,
     profiles: Profiles = None,
     pool: ComposePool = "",
     name: ComposeName = "",
 ) -> int:
     """Show what `apply` would change and where jobs would run. Exits 6 if a job cannot be placed."""
-    compose = ComposeOptions(env_files, profiles, pool, name)
-    return _plan(context.obj, files, recursive, compose, offline=offline, trace=trace, exit_code=exit_code)
+    compose, pruning = ComposeOptions(env_files, profiles, pool, name), PruneOptions(prune, selector)
+    pruning.check_flags(conflicting="--offline" if offline else "")
+    return _plan(context.obj, files, recursive, compose, pruning, offline=offline, trace=trace, exit_code=exit_code)
 
 
 def validate(
@@ -400,6 +430,7 @@ def _plan(
     files: Sequence[str],
     recursive: bool,
     compose: ComposeOptions,
+    pruning: PruneOptions = NO_PRUNING,
     *,
     offline: bool = False,
     trace: bool = False,
@@ -408,32 +439,37 @@ def _plan(
 ) -> int:
     """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
     manifests = load_manifests(session, files, recursive, compose)
+    pruning.check_input(files, manifests)
     output_format = session.output("json", "yaml")
-    provisioning: Document = {}
-    admission: Document = {}
+    response: Document
     if offline:
-        items = _check_offline(manifests)
+        response = {"items": _check_offline(manifests)}
     else:
         choose_pool(session, manifests)
         path = f"{paths.PLAN}?trace=true" if trace else paths.PLAN
-        response = _post(session, path, {"fieldManager": MANAGER}, manifests)
-        items = response.get("items", [])
-        provisioning = {name: response[name] for name in ("catalogs", "machines", "spend") if name in response}
-        admission = _admission(response)
+        body = {"fieldManager": MANAGER, **pruning.request_fields(delete_volumes=True)}
+        response = _post(session, path, body, manifests)
+    items, admission, pruned = response.get("items", []), _admission(response), pruned_items(response)
+    provisioning: Document = {name: response[name] for name in ("catalogs", "machines", "spend") if name in response}
     if only:
         items, admission = _filter_jobs(items, only), {}
     if output_format:
-        emit({"items": items, **provisioning, **admission}, output_format)
+        emit({"items": items, **provisioning, **admission, **pruned_field(response)}, output_format)
     else:
         print_plan(items)
+        out_lines(pruned_lines(response, "would be pruned"))
         out_lines(launch_lines(provisioning))
-    changed = any(item.get("outcome") in ("created", "configured") or item.get("secret") for item in items)
+    changed = bool(pruned) or any(
+        item.get("outcome") in ("created", "configured") or item.get("secret") for item in items
+    )
     if not output_format and not offline:
         arguments = [word for name in files for word in ("-f", name)]
         arguments += [word for pair in compose.arguments() for word in pair]
-        if any(manifest.is_compose for manifest in manifests) and any(item.get("deletesVolumes") for item in items):
+        arguments += ["-R"] * recursive + pruning.arguments()
+        guarded = items if any(manifest.is_compose for manifest in manifests) else pruned
+        if any(item.get("deletesVolumes") for item in guarded):
             arguments.append("--delete-volumes")
-        print_info(session.scope_commands(_next_after_plan(items, arguments, changed=changed)))
+        print_info(session.scope_commands(_next_after_plan(session, items, arguments, changed=changed)))
     if any(not fits(item) for item in items):
         return UNSCHEDULABLE
     return FOUND_DIFFERENCES if exit_code and changed else 0
@@ -543,10 +579,28 @@ def _is_schedulable(placement: Item) -> bool:
     return bool(placement.get("node") or placement.get("tier") or is_settled)
 
 
-def _next_after_plan(items: Sequence[Item], arguments: Sequence[str], *, changed: bool) -> str:
+def _next_after_plan(session: Session, items: Sequence[Item], arguments: Sequence[str], *, changed: bool) -> str:
     if not changed:
         return "Nothing would change."
     placements = [placement for item in items for placement in item.get("placements") or ()]
     unschedulable = sum(not _is_schedulable(placement) for placement in placements)
-    prefix = f"{unschedulable} of {len(placements)} jobs would be unschedulable. " if unschedulable else ""
-    return f"{prefix}Next: rmctl apply {safe(shlex.join(arguments))}"
+    apply_command = command("apply", safe(shlex.join(arguments)))
+    if not unschedulable:
+        return f"Next: {apply_command}"
+    count = f"{unschedulable} of {len(placements)} job{'s' * (len(placements) != 1)} would be unschedulable"
+    if (pool := _find_empty_pool(session, items)) is None:
+        return f"{count}. To apply anyway: {apply_command}"
+    join = command("node", "join", "NAME", "--pool", pool)
+    return (
+        f'{count}: pool "{pool}" has no nodes. Next: {ask_administrator(join) if session.client.is_limited else join}'
+    )
+
+
+def _find_empty_pool(session: Session, items: Sequence[Item]) -> str | None:
+    """Return a pool that has no nodes and an unschedulable bundle. A pool that the files would create has no nodes."""
+    created = {item["name"] for item in items if (item["kind"], item.get("outcome")) == (POOL.name, "created")}
+    blocked = (item for item in items if item.get("placements") and not fits(item))
+    for name in dict.fromkeys(str(spec(item.get("object", {})).get("pool", DEFAULT_POOL)) for item in blocked):
+        if name in created or ready(_fetch_live(session, {"kind": POOL.name, "name": name}) or {}).reason == "NoNodes":
+            return name
+    return None

@@ -220,7 +220,7 @@ def test_plan_shows_placements_and_exits_with_6_if_a_job_is_unschedulable(
         "bundle/hello would be created\n"
         "  job/hello/primary/web  → node-a  tier local\n"
         f"  job/hello/backup/web   pending   {NO_FIT}\n",
-        f"1 of 2 jobs would be unschedulable. Next: rmctl apply -f {hello}\n",
+        f"1 of 2 jobs would be unschedulable. To apply anyway: rmctl apply -f {hello}\n",
     )
 
 

@@ -1,0 +1,199 @@
+"""A batch's `prune` field: deletes the resources that an earlier apply created and this one omits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from rmctl.api.http.envelope import Submission, printable
+from rmctl.api.http.problems import Cause, Problem, bad_request, combine
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.resources import writes
+from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources.volumes import RUNNING_PHASES, LostVolume, describe_volumes, list_jobs, lost_volumes
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
+from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
+from rmctl.placement import FleetView
+from rmctl.resources import selectors
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.labels import after_label, uses_label
+from rmctl.resources.model import describe_type
+from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.registry import BY_NAME
+from rmctl.resources.validation import Invalid
+from rmctl.store import referrers, resources
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+from rmctl.store.specs import managed_fields
+
+
+class Prune(NamedTuple):
+    """A validated `prune` field. `applied` holds the batch's own resources."""
+
+    selector: selectors.Selector
+    project: str
+    applied: frozenset[Ref]
+    may_delete_volumes: bool
+
+
+def read(body: Document, submissions: Sequence[Submission]) -> Prune | None:
+    """Parse a batch's `prune` field, and check the documents against it. Raises a 400 or 422 problem."""
+    match field := body.get("prune"):
+        case None:
+            return None
+        case {"selector": str(text), **rest} if rest in ({}, {"deleteVolumes": False}, {"deleteVolumes": True}):
+            selector = _read_selector(text)
+        case _:
+            expected = '{"selector": TEXT, "deleteVolumes": BOOLEAN}'
+            raise bad_request(f"prune: expected {expected}, got {describe_type(field)}")
+    if body.get("undoOnFailure") is not None:
+        raise bad_request("prune and undoOnFailure cannot be combined: an undo would not restore what was pruned")
+    scoped = {index: submission for index, submission in enumerate(submissions) if submission.kind.namespaced}
+    if not scoped:
+        raise bad_request("prune: no document belongs to a project, so everything that matches would be deleted")
+    projects = {submission.ref.project for submission in scoped.values()} | set(filter(None, [body.get("project")]))
+    if len(projects) > 1:
+        names = ", ".join(map(printable, sorted(projects)))
+        raise bad_request(f"prune: works within one project, but got {names}", hint="apply each project separately")
+    if unmatched := [(index, item.ref) for index, item in scoped.items() if not selector.matches(item.labels)]:
+        raise combine([(index, _not_selected(ref, text)) for index, ref in unmatched])
+    applied = frozenset(submission.ref for submission in submissions)
+    return Prune(selector, projects.pop(), applied, bool(rest.get("deleteVolumes")))
+
+
+def _read_selector(text: str) -> selectors.Selector:
+    try:
+        selector = selectors.parse(text)
+    except selectors.SelectorError as error:
+        raise bad_request(f'prune: selector "{printable(text)}": {error.problem}') from None
+    if selector.matches({}):
+        problem = f'prune: selector "{printable(text)}" also matches resources without labels'
+        raise bad_request(problem, hint="require a label, such as app=shop")
+    return selector
+
+
+def _not_selected(ref: Ref, selector: str) -> Problem:
+    cause = Cause(f'{ref} does not match the prune selector "{printable(selector)}"', "metadata.labels")
+    hint = "add the label to every document, or correct the selector"
+    return Problem(422, "Invalid", cause.message, ref=ref, causes=[cause], hint=hint)
+
+
+def run(tx: Tx, prune: Prune | None, options: WriteOptions, fleet: FleetView | None = None) -> Document:
+    """Delete the omitted resources after the batch's writes, and return the fields to add to the response.
+
+    Their capacity is released in `fleet`, the copy that a preview uses. Raises Problem if data would be lost.
+    """
+    if prune is None:
+        return {}
+    assert options.caller is not None
+    omitted = {resource.ref: resource for resource in _list_omitted(tx, prune, options.manager)}
+    kept = _find_kept(tx, omitted, prune)
+    volumes = {ref: _list_volumes(tx, resource) for ref, resource in omitted.items() if ref not in kept}
+    if not prune.may_delete_volumes and any(volumes.values()):
+        losses = (f"{ref} has volumes: {describe_volumes(lost)}" for ref, lost in volumes.items() if lost)
+        hint = "pass --delete-volumes to delete the data, or keep the bundle in the input"
+        raise bad_request(f"nothing was applied, because pruning would delete data: {'; '.join(losses)}", hint=hint)
+    items = []
+    for ref, resource in omitted.items():
+        item: Document = {"kind": ref.kind, "name": ref.name, "key": resource.key, "project": ref.project}
+        if ref in kept:
+            items.append(item | {"outcome": "kept", "usedBy": list(map(str, kept[ref]))})
+            continue
+        jobs = list_jobs(tx, resource.uid)
+        if fleet is not None:
+            for owner in (resource, *jobs):
+                for allocation in ledger.list_allocations(tx, uid=owner.uid):
+                    fleet.drop_claim(allocation.id)
+        writes.delete(tx, ref, options.caller)
+        ends = [{"job": job_display_name(job.name)} for job in jobs if job.status.phase in RUNNING_PHASES]
+        lost = [volume.to_document() for volume in volumes[ref]]
+        items.append(item | {"outcome": "pruned", "ends": ends, "deletesVolumes": lost})
+    return {"pruned": items}
+
+
+def _list_omitted(tx: Tx, prune: Prune, manager: str) -> Iterator[AnyResource]:
+    """Yield the resources that match both now and as this manager last applied them, but are not in the batch.
+
+    A resource that a controller or `rmctl run` created has no last applied document, and a label that was added later
+    is not in it.
+    """
+    kinds = (kind for kind in BY_NAME.values() if kind.namespaced and kind.applied and not kind.one_shot)
+    for kind in sorted(kinds, key=lambda kind: (kind.order, kind.name)):
+        for resource in resources.list_all(tx, kind.name, prune.project):
+            is_omitted = resource.ref not in prune.applied and resource.owner is None and not resource.deleting
+            if is_omitted and prune.selector.matches(resource.labels):
+                last = managed_fields.parse_last_applied(managed_fields.texts(tx, resource.uid), manager)
+                if prune.selector.matches(last.get("labels", {})):
+                    yield resource
+
+
+def _find_kept(tx: Tx, omitted: Mapping[Ref, AnyResource], prune: Prune) -> dict[Ref, list[Ref]]:
+    """Return each omitted resource that a remaining one uses, with those users. A kept resource also remains."""
+    users = _find_users(tx, omitted, prune) if omitted else {}
+    pruned = set(omitted)
+    while used := {ref for ref in pruned if users[ref] - pruned}:
+        pruned -= used
+    return {ref: sorted(users[ref] - pruned, key=str) for ref in omitted if ref not in pruned}
+
+
+def _find_users(tx: Tx, omitted: Mapping[Ref, AnyResource], prune: Prune) -> dict[Ref, set[Ref]]:
+    """Return the users of each resource, according to both the new specs and the jobs that still have older ones."""
+    users = {ref: {user for user in referrers.find(tx, ref) if _still_refers(tx, user, ref)} for ref in omitted}
+    by_label: dict[tuple[str, str], list[Ref]] = {}
+    for ref in omitted:
+        for label in _labels_of_users(ref):
+            by_label.setdefault(label, []).append(ref)
+    for owner, labels in _list_job_labels(tx, prune):
+        for ref in (ref for label in labels.items() for ref in by_label.get(label, ())):
+            users[ref].add(owner)
+    reservations = {resource.uid: ref for ref, resource in omitted.items() if ref.kind == "reservation"}
+    for job in resources.list_all(tx, "job", prune.project) if reservations else ():
+        if not job.deleting and (taken := job.status.reservation) and taken.uid in reservations:
+            users[reservations[taken.uid]].add(_owner(job))
+    return {ref: found - {ref} for ref, found in users.items()}
+
+
+def _still_refers(tx: Tx, user: Ref, target: Ref) -> bool:
+    if (resource := resources.find(tx, user)) is None or resource.deleting:
+        return False
+    return target.name in {ref.name for ref in referrers.REFERENCES[user.kind](user, resource.document)}
+
+
+def _owner(job: AnyResource) -> Ref:
+    name = job.spec.bundle
+    return Ref("node-service", name) if job.spec.node_service else Ref("bundle", name, job.project)
+
+
+def _labels_of_users(ref: Ref) -> list[tuple[str, str]]:
+    """Return the labels that mark a job as using this resource."""
+    if ref.kind == "bundle":
+        return [(uses_label(ref.name), "true"), (after_label(ref.name), "true")]
+    return [(TEMPLATE_LABEL, ref.name)] if ref.kind == "template" else []
+
+
+def _list_job_labels(tx: Tx, prune: Prune) -> Iterator[tuple[Ref, Mapping[str, str]]]:
+    """Yield the owner and labels of the project's jobs, and of those that the batch's bundles are about to get."""
+    for job in resources.list_all(tx, "job", prune.project):
+        if not job.deleting:
+            yield _owner(job), job.labels
+    lookups = References(tx, {})
+    for ref in prune.applied:
+        if isinstance(bundle := resources.find(tx, ref), Bundle):
+            with suppress(Invalid):  # an unchanged spec is not validated again
+                yield from ((ref, job.labels) for job in expected_jobs(ref, bundle.spec, lookups))
+
+
+def _list_volumes(tx: Tx, resource: AnyResource) -> list[LostVolume]:
+    """Return a bundle's volumes, including those that have no data yet, since a job may be about to write some."""
+    if not isinstance(resource, Bundle):
+        return []
+    volumes = {volume._replace(node=""): volume for volume in lost_volumes(tx, resource)}
+    for job in list_jobs(tx, resource.uid):
+        spec = job.spec
+        shared = (LostVolume(name, replica=f"{resource.name}/{spec.role}") for name in spec.bundle_volumes)
+        for volume in (*shared, *(LostVolume(name, job=job_display_name(job.name)) for name in spec.own_volumes)):
+            volumes.setdefault(volume, volume)
+    return list(volumes.values())

@@ -1,0 +1,86 @@
+"""The client's part of `--prune`: its flags, the check for empty input, and the list of pruned resources."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import typer
+
+from rmctl.cli.client.undoing import Item, item_name
+from rmctl.cli.errors import UsageError
+from rmctl.cli.manifests.documents import FileOrigin
+from rmctl.cli.manifests.files import STDIN
+from rmctl.cli.manifests.manifest import Manifest
+from rmctl.cli.output.terminal import safe
+from rmctl.cli.views.changes import volume_name
+from rmctl.cli.views.wire import Document
+from rmctl.resources.records.messages import abridged
+
+MAX_NAMED_USERS = 5
+PruneFlag = Annotated[
+    bool, typer.Option("--prune", help="delete the previously applied resources that match -l and are not in the files")
+]
+PruneSelector = Annotated[
+    str, typer.Option("-l", "--selector", metavar="SELECTOR", help="label selector for --prune, such as app=shop")
+]
+
+
+class PruneOptions(NamedTuple):
+    enabled: bool = False
+    selector: str = ""
+
+    def check_flags(self, *, conflicting: str = "") -> None:
+        """Raise UsageError for an invalid combination. `conflicting` is a passed flag that rules out pruning."""
+        if self.enabled and not self.selector.strip():
+            raise UsageError("--prune requires -l SELECTOR", hint="label the manifests, and pass -l app=NAME")
+        if self.selector and not self.enabled:
+            raise UsageError("-l requires --prune")
+        if self.enabled and conflicting:
+            raise UsageError(f"--prune and {conflicting} cannot be combined")
+
+    def check_input(self, files: Sequence[str], manifests: Sequence[Manifest]) -> None:
+        """Raise UsageError if any -f argument has no documents, as when the program that generates them has failed."""
+        if not self.enabled:
+            return
+        if any(manifest.is_compose for manifest in manifests):
+            hint = "`rmctl convert` prints its bundle, which you can label"
+            raise UsageError("--prune does not support compose files, whose bundles have no labels", hint=hint)
+        sources = {Path(manifest.origin.source) for manifest in manifests if isinstance(manifest.origin, FileOrigin)}
+        for name in (STDIN if name == "-" else name for name in files):
+            if not any(source.is_relative_to(name) for source in sources):
+                hint = "to delete every resource that matches, use `rmctl delete KIND -l SELECTOR`"
+                raise UsageError(f"{safe(name)} has no documents, and --prune refuses an empty input", hint=hint)
+
+    def request_fields(self, *, delete_volumes: bool) -> Document:
+        return {"prune": {"selector": self.selector, "deleteVolumes": delete_volumes}} if self.enabled else {}
+
+    def arguments(self) -> list[str]:
+        return ["--prune", "-l", self.selector] if self.enabled else []
+
+
+NO_PRUNING = PruneOptions()
+
+
+def pruned_items(response: Document) -> list[Item]:
+    """Return the resources that the server deleted, or would delete."""
+    return [item for item in response.get("pruned", ()) if item["outcome"] == "pruned"]
+
+
+def pruned_field(response: Document) -> Document:
+    """Extract `{pruned: …}` for machine-readable output."""
+    return {"pruned": response["pruned"]} if "pruned" in response else {}
+
+
+def pruned_lines(response: Document, outcome: str) -> Iterator[str]:
+    """List each omitted resource, with the jobs and volumes that go with it, or the reason that it is kept."""
+    for item in response.get("pruned", ()):
+        if item["outcome"] == "kept":
+            yield safe(f"{item_name(item)} kept: still used by {abridged(item['usedBy'], MAX_NAMED_USERS)}")
+            continue
+        yield safe(f"{item_name(item)} {outcome}")
+        if item["ends"]:
+            yield safe(f"stops: {', '.join(running['job'] for running in item['ends'])}")
+        if item["deletesVolumes"]:
+            yield safe(f"deletes the data in {', '.join(map(volume_name, item['deletesVolumes']))}")
