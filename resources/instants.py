@@ -18,6 +18,12 @@ def rfc3339(seconds: float) -> str:
     return f"{_second(whole)}.{milliseconds:03}Z" if milliseconds else f"{_second(whole)}Z"
 
 
+def rfc3339_milliseconds(seconds: float) -> str:
+    """Like `rfc3339`, but always with the fraction, so that times align and sort as text."""
+    whole, milliseconds = divmod(round(seconds * 1000), 1000)
+    return f"{_second(whole)}.{milliseconds:03}Z"
+
+
 @lru_cache(256)
 def _second(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
