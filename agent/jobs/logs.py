@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import json
-from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from io import BytesIO
-from operator import itemgetter
 from pathlib import Path
 
 from rmctl.agent.jobs.masking import needles
+from rmctl.agent.jobs.time_marks import Mark, read_marks, stamp_lines
 from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.output import DELETED, TIME_MARK_INTERVAL_SECONDS, list_file_numbers
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.instants import rfc3339
 
 MAX_CHUNK_BYTES = 1024 * 1024
 """The maximum amount of output in one response."""
 BLOCK_BYTES = 64 * 1024
-STAMP_BYTES = len("2026-01-31T10:00:00Z ")
+STAMP_BYTES = len("2026-01-31T10:00:00.000Z ")
 UNKNOWN = -1
 
 Span = tuple[int, int | None]
@@ -42,6 +39,8 @@ class LogFile:
     bytes: int
     before: int = 0
     """The number of bytes that the instance wrote before this file."""
+    is_precise: bool = False
+    """False if an older shim wrote the file, with one time mark per second."""
 
     @property
     def path(self) -> Path:
@@ -103,7 +102,8 @@ def list_files(directory: Path) -> list[LogFile]:
             header, stat = json.loads(times.readline()), path.stat()
             written = (header["uid"], header["instance"], header["attempt"], header["began"])
             before = header.get("before", 0)  # older shims do not write this field
-            files.append(LogFile(directory, number, *written, stat.st_mtime, stat.st_size, before))
+            is_precise = header.get("precise", False)
+            files.append(LogFile(directory, number, *written, stat.st_mtime, stat.st_size, before, is_precise))
     return files
 
 
@@ -179,21 +179,10 @@ def _clip(files: list[LogFile], first: int, last: int | None) -> list[LogFile]:
 
 
 def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) -> bytes:
-    """Prefix each line that starts in `data` with a timestamp, which may be up to a second early.
-
-    `offset` is the position of `data` in the file.
-    """
     if not data:
         return data
-    marks, parts = [(0, file.began), *_times(file)], []
     begins = _begins_line(files, file, offset)
-    for line in BytesIO(data):
-        if begins:
-            _, at = marks[bisect_right(marks, offset, key=itemgetter(0)) - 1]
-            parts.append(f"{rfc3339(float(int(at)))} ".encode())
-        parts.append(line)
-        offset, begins = offset + len(line), True
-    return b"".join(parts)
+    return stamp_lines(data, Mark(offset, file.began), file.times, begins_line=begins, is_precise=file.is_precise)
 
 
 def _begins_line(files: list[LogFile], file: LogFile, offset: int) -> bool:
@@ -230,17 +219,9 @@ def _offset_at(file: LogFile, since: float) -> int:
 
     All output between two marks was written within one second of the earlier mark.
     """
-    return next((offset for offset, at in _times(file) if at > since - TIME_MARK_INTERVAL_SECONDS), file.bytes)
-
-
-def _times(file: LogFile) -> Iterator[tuple[int, float]]:
-    with suppress(FileNotFoundError), file.times.open("rb") as opened:
-        opened.readline()
-        for line in opened:
-            offset, _, at = line.partition(b" ")
-            if not line.endswith(b"\n"):
-                return  # the line is still being written
-            yield int(offset), float(at)
+    earliest = since - TIME_MARK_INTERVAL_SECONDS
+    marks = read_marks(file.times, lambda mark: mark.at > earliest)
+    return next((offset for offset, at in marks if at > earliest), file.bytes)
 
 
 def _find_bytes(files: list[LogFile], count: int) -> tuple[int, int]:

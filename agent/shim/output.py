@@ -29,7 +29,10 @@ LINE_RESERVE_DIVISOR = 8
 TAIL_BYTES = 64 * 1024
 CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
 TIME_MARK_INTERVAL_SECONDS = 1.0
-"""How often a time mark is recorded for the output."""
+"""The longest period of output that shares one time mark."""
+PRECISE_MARK_INTERVAL_SECONDS = 0.001
+FREE_MARK_BYTES = 64 * 1024
+"""Marks are precise while they take at most this much space, plus half the size of their log file."""
 DELETED = "deleted"
 """A marker file for a deleted job. The agent removes marked directories after a retention period."""
 
@@ -56,6 +59,7 @@ class Writer:
         self._before = 0
         """The number of output bytes before this file, including lost ones."""
         self._last_mark_at = 0.0
+        self._mark_bytes = 0
         self._lost = 0
         self._lost_since = 0.0
         self._problem = ""
@@ -122,7 +126,8 @@ class Writer:
         number, times = self._claim_number()
         path, before = os.path.join(self._directory, f"{number:06}"), self.offset
         try:
-            os.write(times, json.dumps({**self._facts, "began": time.time(), "before": before}).encode() + b"\n")
+            header = {**self._facts, "began": time.time(), "before": before, "precise": True}
+            os.write(times, json.dumps(header).encode() + b"\n")
             file = os.open(f"{path}.log", CREATE_FLAGS, PRIVATE_FILE)
         except OSError:
             os.close(times)
@@ -132,6 +137,7 @@ class Writer:
             if handle >= 0:
                 os.close(handle)
         self._file, self._times, self._size, self._last_mark_at, self._before = file, times, 0, 0.0, before
+        self._mark_bytes = 0
         self._link(f"{path}.log")
         numbers = list_file_numbers(self._directory) if self._own_numbers is None else [*self._own_numbers, number]
         retained = _trim(self._directory, numbers, self._retained_bytes - self._max_file_bytes)
@@ -156,10 +162,12 @@ class Writer:
             os.replace(f"{newest}.new", newest)
 
     def _write_time_mark(self) -> None:
-        now = time.time()
-        if abs(now - self._last_mark_at) >= TIME_MARK_INTERVAL_SECONDS:
+        now, has_space = time.time(), self._mark_bytes < FREE_MARK_BYTES + self._size // 2
+        if abs(now - self._last_mark_at) >= (
+            PRECISE_MARK_INTERVAL_SECONDS if has_space else TIME_MARK_INTERVAL_SECONDS
+        ):
             self._last_mark_at = now
-            os.write(self._times, f"{self._size} {now:.3f}\n".encode())
+            self._mark_bytes += os.write(self._times, f"{self._size} {now:.3f}\n".encode())
 
 
 def _lost_line(count: int, since: float, until: float, problem: str) -> bytes:

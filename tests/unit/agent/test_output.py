@@ -160,7 +160,9 @@ def test_a_line_has_the_timestamp_of_its_first_byte(tmp_path: Path):
     written(tmp_path, b"one\ntwo\nth", b"ree\nfour", keep=40)
     for file, marks in zip(logs.list_files(tmp_path / "logs"), ("0 1.5\n4 2\n", "0 3\n"), strict=True):
         file.times.write_text(f"{file.times.read_text().splitlines()[0]}\n{marks}")
-    lines = [b"1970-01-01T00:00:0" + rest for rest in (b"1Z one\n", b"2Z two\n", b"2Z three\n", b"3Z four")]
+    lines = [
+        b"1970-01-01T00:00:0" + rest for rest in (b"1.500Z one\n", b"2.000Z two\n", b"2.000Z three\n", b"3.000Z four")
+    ]
     assert text(tmp_path, timestamps=True) == b"".join(lines)
     assert text(tmp_path, timestamps=True, last_bytes=6) == b"e\n" + lines[-1]
 
