@@ -65,7 +65,11 @@ MISSING = "MISSING"
 """The hint key for a missing required argument."""
 OPTIONS: dict[str, dict[str, str]] = {
     "rmctl exec": {"-t": NO_TERMINAL, "--tty": NO_TERMINAL},
-    "rmctl logs": {"--since-time": SINCE, "-p": "--previous prints the previous attempt"},
+    "rmctl logs": {
+        "--since-time": SINCE,
+        "-p": "--previous prints the previous attempt",
+        "--all-pods": "--all-members merges the output of every member",
+    },
     "rmctl apply": {"-w": "--wait waits until the resources are ready", "-k": "rmctl does not support kustomize"},
     "rmctl events": {"-f": "use -w to follow new events"},
     "rmctl get": {

@@ -19,18 +19,21 @@ from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, parse_job_reference
 from rmctl.cli.client.tasks import task_pages
+from rmctl.cli.client.timed_output import Period
+from rmctl.cli.commands.timed_logs import TimedRequest, print_timed
 from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import on_terminal, print_info, safe_lines, warn
-from rmctl.cli.views.wire import Document, spec
+from rmctl.cli.views.logs import TAIL_BYTES, gap_warning, report_earlier_attempt, report_omissions, write_log
+from rmctl.cli.views.wire import Document, metadata, spec
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.records.attempts import generation_of
 from rmctl.resources.records.exits import signal_name
 
 Write = Callable[[str], None]
-TAIL_BYTES = 65536
 MAX_FOLLOWED = 64
 EXEC_TIMEOUT = "60s"
 MAX_EXEC_SECONDS = 600.0
@@ -63,6 +66,13 @@ def logs(
     since: Annotated[
         str | None, typer.Option(metavar="DURATION|TIME", help="print only output newer than this, such as 1h")
     ] = None,
+    until: Annotated[
+        str | None, typer.Option(metavar="DURATION|TIME", help="print only output older than this, such as 10m")
+    ] = None,
+    timestamps: Annotated[bool, typer.Option("--timestamps", help="prefix each line with its time")] = False,
+    all_members: Annotated[
+        bool, typer.Option("--all-members", help="merge the output of every member of JOB, or job of BUNDLE, by time")
+    ] = False,
     attempt: Annotated[int | None, typer.Option(min=1, metavar="N", help="print the output of this attempt")] = None,
     previous: Annotated[bool, typer.Option("--previous", help="print the output of the previous attempt")] = False,
     everything: Annotated[
@@ -94,8 +104,10 @@ def logs(
     conflicts = {"-l": selector is not None, "--task": task is not None, "--failed": failed}
     if len(given := [name for name, is_set in conflicts.items() if is_set]) > 1:
         raise UsageError(f"{given[0]} and {given[1]} cannot be combined")
-    if failed and follow:
-        raise UsageError("-f and --failed cannot be combined")
+    timed = {"--all-members": all_members, "--until": until is not None, "--timestamps": timestamps}
+    _reject_with("--failed", failed, {"-f": follow, **timed})
+    _reject_with("--until", until is not None, {"-f": follow})
+    _reject_with("--all-members", all_members, {"--task": task is not None})
     query = {
         **({"task": str(task)} if task is not None else {}),
         **({"attempt": str(attempt)} if attempt is not None else {}),
@@ -103,18 +115,59 @@ def logs(
         **({"all": "true"} if everything else {}),
         **({} if since is None else _since(since)),
     }
+    if any(timed.values()):
+        period = _period(session, since, until)
+        request = TimedRequest(query, tail, period, follow, timestamps, shows_job=all_members or job is None)
+        return print_timed(session, _job_lister(session, job, selector or "", role, all_members=all_members), request)
     if job is None:
         return _print_selected(session, selector or "", role, query, tail, follow=follow)
     key = find_job(session, job, role)
     if failed:
         return _print_failed_tasks(session, key, query, tail)
-    return _print_job(session, key, query, tail, _write_log, follow=follow)
+    return _print_job(session, key, query, tail, write_log, follow=follow)
+
+
+def _reject_with(flag: str, is_set: bool, others: Mapping[str, bool]) -> None:
+    if is_set and (other := next((name for name, is_also_set in others.items() if is_also_set), None)):
+        raise UsageError(f"{other} and {flag} cannot be combined")
+
+
+def _job_lister(
+    session: Session, word: str | None, selector: str, role: str | None, *, all_members: bool
+) -> Callable[[], Mapping[str, JobKey]]:
+    """Return a function that lists the selected jobs by a unique key. Only the members of an entry can change."""
+    if word is None:
+        keys = [key for key in select_jobs(session, selector) if role in (None, key.role)]
+    elif not all_members:
+        keys = [find_job(session, word, role)]
+    else:
+        entry = JobKey(*parse_job_reference(word, role))
+        if not _list_members(session, entry):
+            _check_bundle(session, entry.bundle, [spec(item) for item in fetch_all(session, JOB).items])
+            named = f' named "{entry.job}"' if entry.job else ""
+            raise ApiStatusError(404, "NotFound", f'bundle "{entry.bundle}": no {entry.role} jobs{named} found')
+        return lambda: _list_members(session, entry)
+    return lambda: {key.wire: key for key in keys}
+
+
+def _list_members(session: Session, key: JobKey) -> dict[str, JobKey]:
+    """Return by UID the members of the entry that `key` belongs to or, if it names no job, its replica's jobs."""
+    items = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={key.bundle},rmctl/role={key.role}"}).items
+    entries = {str(spec(item)["jobName"]): _entry_name(spec(item)) for item in items}
+    entry = entries.get(key.job, key.job)
+    members = (item for item in items if entry in ("", _entry_name(spec(item))))
+    return {metadata(item)["uid"]: key._replace(job=spec(item)["jobName"]) for item in members}
+
+
+def _entry_name(job: Document) -> str:
+    member = job.get("member", 1)
+    return str(job["jobName"]).removesuffix(f"-{member}" if member > 1 else "")
 
 
 def _print_failed_tasks(session: Session, key: JobKey, query: dict[str, str], tail: int | None) -> int:
     for page in task_pages(session, Target(JOB, key.wire), "failed"):
         for task in page["items"]:
-            write = _with_prefix(f"task {task['index']}", _write_log)
+            write = _with_prefix(f"task {task['index']}", write_log)
             _print_job(session, key, {**query, "task": str(task["index"])}, tail, write, follow=False)
     if not page["counts"]["failed"]:
         print_info(f"job/{key.display_name} has no failed tasks")
@@ -128,7 +181,7 @@ def _print_selected(
     keys = [key for key in select_jobs(session, selector) if role in (None, key.role)]
     if not follow:
         for key in keys:
-            _print_job(session, key, query, tail, _with_prefix(key.display_name, _write_log), follow=False)
+            _print_job(session, key, query, tail, _with_prefix(key.display_name, write_log), follow=False)
         return 0
     if len(keys) > MAX_FOLLOWED:
         raise UsageError(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
@@ -150,7 +203,7 @@ def _print_selected(
         while (chunk := chunks.get()) is not None:
             if isinstance(chunk, Exception):
                 raise chunk
-            _write_log(chunk)
+            write_log(chunk)
     return 0
 
 
@@ -185,27 +238,46 @@ def _print_job(
     if tail is not None:
         output_lines = output_lines[len(output_lines) - tail :] if tail < len(output_lines) else output_lines
     write("".join(output_lines))
+    report_earlier_attempt(key, headers)
     if "rmctl-log-slot" in headers:
         print_info(SLOT_HINT)
     elif not text:
         print_info(f"job/{key.display_name} has no output")
     elif previous or (truncated and tail is None):
         more = _omitted_output_hint(text, headers) if truncated else ""
-        print_info(
-            f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{more}"
-        )
+        instance = headers.get("rmctl-log-instance", "-")
+        generation = f" of job generation {number}" if (number := generation_of(instance)) else ""
+        print_info(f"attempt {headers.get('rmctl-log-attempt', '-')}{generation}, instance {instance}{more}")
     return 0
 
 
 def _since(text: str) -> dict[str, str]:
     """Build the `--since` query from a duration or a timestamp."""
-    if text[:4].isdigit() and "-" in text:
-        try:
-            timestamp(text)
-        except ValueError as error:
-            raise UsageError(f"--since {text}: {error}") from None
+    if _find_timestamp(text, "--since") is not None:
         return {"sinceTime": text}
     return {"sinceSeconds": str(max(1, round(parse_duration(text, "--since"))))}
+
+
+def _find_timestamp(text: str, flag: str) -> float | None:
+    """Return the Unix time, or None if the text is meant as a duration. Raises UsageError."""
+    try:
+        return timestamp(text) if text[:4].isdigit() and "-" in text else None
+    except ValueError as error:
+        raise UsageError(f"{flag} {text}: {error}") from None
+
+
+def _period(session: Session, since: str | None, until: str | None) -> Period:
+    """Return the bounds that the client applies. A duration for `--since` is left to the server, and its clock."""
+    now = session.now()
+
+    def parse(text: str, flag: str) -> float:
+        at = _find_timestamp(text, flag)
+        return max(0.0, now - parse_duration(text, flag)) if at is None else at
+
+    end = None if until is None else parse(until, "--until")
+    if since is not None and end is not None and end < parse(since, "--since"):
+        raise UsageError(f"--until {until} is earlier than --since {since}")
+    return Period.of(None if since is None else _find_timestamp(since, "--since"), end)
 
 
 def _omitted_output_hint(text: str, headers: Mapping[str, str]) -> str:
@@ -258,35 +330,14 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
     empty = True
     for part in stream_output(session, path, query, headers):
         if isinstance(part, int):
-            warn(_gap_warning(part))
+            warn(gap_warning(part))
             continue
+        if empty:
+            report_earlier_attempt(key, headers)
         empty = False
         write(part.decode("utf-8", "backslashreplace"))
-    missing = headers.get("rmctl-log-missing") or headers.get("rmctl-log-stored")
-    if missing:
-        fallback_note = "; showing the last output stored on the server" if "rmctl-log-stored" in headers else ""
-        warn(f"{missing.replace(',', ', ')} did not return any output{fallback_note}")
-    elif empty:
-        period = " in that period" if query.keys() & {"sinceTime", "sinceSeconds"} else ""
-        task = f"task {query['task']} of " if "task" in query else ""
-        print_info(f"{task}job/{key.display_name} has no output{period}")
-    if "rmctl-log-untimed" in headers:
-        warn("--since was ignored: the server stores only the tail of this output, without timestamps")
-    if "rmctl-log-earlier" in headers:
-        print_info(
-            f"showing only attempt {headers.get('rmctl-log-attempt', '-')}; use --all to include earlier attempts"
-        )
+    report_omissions(key, query, headers, is_empty=empty)
     return 0
-
-
-def _gap_warning(count: int) -> str:
-    amount = f"{format_bytes(count)} of" if count else "some"
-    return f"{amount} output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
-
-
-def _write_log(text: str) -> None:
-    sys.stdout.write(safe_lines(text.replace("\r\n", "\n")))
-    sys.stdout.flush()
 
 
 def execute(

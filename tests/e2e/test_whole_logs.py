@@ -9,7 +9,9 @@ from typing import Any, TextIO
 
 import pytest
 
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import COMMAND, Fleet, a_fleet
+from tests.support.waiting import until
 
 LINES = 200_000
 CRASHES_ONCE = """
@@ -90,7 +92,7 @@ def test_logs_warns_how_much_output_was_discarded(fleet: Fleet) -> None:
 def test_output_can_be_filtered_by_time(fleet: Fleet) -> None:
     result = fleet.rmctl("logs", JOB, "--since", "1h")
     assert len(result.out.splitlines()) == LINES + 1
-    assert result.err == "showing only attempt 2; use --all to include earlier attempts\n"
+    assert result.err == "showing only attempt 2 of job generation 1; use --all to include earlier attempts\n"
     result = fleet.rmctl("logs", JOB, "--since", "2099-01-01T00:00:00Z")
     assert (result.code, result.out, result.err) == (0, "", f"job/{JOB} has no output in that period\n")
 
@@ -161,3 +163,57 @@ def test_output_from_two_nodes_is_concatenated(fleet: Fleet) -> None:
         assert fleet.rmctl("wait", "job/mover/primary/main", ended).code == 0
     assert fleet.rmctl("logs", "mover", "--all").out.splitlines()[1::2] == ["on other", "on mybox"]
     assert fleet.rmctl("cordon", "other").code == 0  # the other tests expect their jobs on mybox
+
+
+def test_members_are_merged_in_the_order_in_which_they_wrote(fleet: Fleet) -> None:
+    """The members take turns, so only times that are much finer than a second restore the order."""
+    turn = fleet.directory / "turn"
+    turn.write_text("")
+    program = f"""
+import os, time
+for number in range(int(os.environ["RM_MEMBER"]), 7, 2):
+    while os.path.getsize({str(turn)!r}) < number - 1: time.sleep(0.01)
+    print(number, flush=True)
+    time.sleep(0.15)
+    with open({str(turn)!r}, "a") as file: file.write(".")
+"""
+    apply(fleet, "turns", program, count=2)
+    assert fleet.rmctl("wait", "bundle/turns", "--for=completed").code == 0
+    lines = [
+        line.split() for line in fleet.rmctl("logs", "turns/main", "--all-members", "--timestamps").out.splitlines()
+    ]
+    assert [line[1:] for line in lines] == [[f"[turns/primary/main{'-2' * (1 - n % 2)}]", str(n)] for n in range(1, 7)]
+    assert fleet.rmctl("logs", "turns/main", "--until", lines[3][0]) == (0, "1\n3\n", "")
+
+
+def test_output_of_a_replaced_generation_is_named_as_such(fleet: Fleet) -> None:
+    apply(fleet, "versions", "print('broken', flush=True); import time; time.sleep(3600)")
+    until(lambda: fleet.rmctl("logs", "versions").out, bool)
+    apply(fleet, "versions", "import time; time.sleep(3600)")
+    assert fleet.rmctl("wait", "bundle/versions").code == 0
+    note = "this output is from attempt 1 of job generation 1, not from the current attempt 1 of job generation 2"
+    assert fleet.rmctl("logs", "versions") == (0, "broken\n", f"job/versions/primary/main: {note}\n")
+    heading = "Last output from attempt 1 of job generation 1 (the current one is 2)\n  | broken\n"
+    until(lambda: fleet.rmctl("why", "versions/main").out, lambda text: heading in text)
+
+    apply(fleet, "versions", "print('fixed', flush=True); import time; time.sleep(3600)")
+    lines = until(lambda: fleet.rmctl("logs", "versions", "--all").out, lambda text: "fixed" in text).splitlines()
+    assert [line.partition(", from ")[0] for line in lines[::2]] == [
+        f"[rmctl: attempt 1 on mybox, job generation {generation}" for generation in (1, 3)
+    ]
+
+
+def test_a_plan_counts_on_the_port_of_a_pruned_bundle(fleet: Fleet) -> None:
+    def run(name: str, *args: str) -> CliResult:
+        job = {"jobName": "main", "command": ["sleep", "3600"], "requirements": {"requiredHostPorts": ["18477/tcp"]}}
+        metadata = {"name": name, "labels": {"app": "renamed"}}
+        document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": metadata, "spec": {"jobs": [job]}}
+        return fleet.rmctl(*args, "-f", "-", stdin=json.dumps(document))
+
+    prune = ("--prune", "-l", "app=renamed")
+    assert run("before", "apply", "--wait").code == 0
+    plan = run("after", "plan", *prune)
+    assert (run("after", "plan").code, plan.code, plan.err) == (6, 0, f"Next: rmctl apply -f - {' '.join(prune)}\n")
+    assert plan.out.endswith("bundle/before would be pruned\nstops: before/primary/main\n")
+    assert run("after", "apply", "--wait", *prune).code == 0
+    assert fleet.rmctl("get", "bundles", "-l", "app=renamed", "-o", "name").out == "bundle/after\n"

@@ -23,10 +23,12 @@ from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.quantities import KIB, format_bytes, format_requirements
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.attempts import describe_attempt, generation_of
 from rmctl.resources.records.blobs import short_digest
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
+from rmctl.resources.records.messages import shortened
 from rmctl.resources.records.progress import QUEUED
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
@@ -177,7 +179,7 @@ class JobPresenter(Presenter[Job]):
             case "NoFit" | "Provisioning" if unschedulable := self.true_condition("Unschedulable"):
                 return unschedulable.message or self.ready.message
             case "CrashLooping" | "Recovering":
-                ended = (_exit_status(status.last_exit) or status.last_exit.reason) if status.last_exit else ""
+                ended = _exit_cause(status.last_exit) if status.last_exit else ""
                 return joined(ended, _next_start(status.next_start_at, self.now), restarts, separator="; ")
             case "Completed":
                 return (_exit_status(status.last_exit) or "exit 0") if status.last_exit else "completed"
@@ -210,6 +212,12 @@ def _is_unschedulable(job: Job) -> bool:
 
 def _exit_status(last: LastExit) -> str:
     return exit_status(last.code, last.signal, unknown="")
+
+
+def _exit_cause(last: LastExit) -> str:
+    """Say why an instance ended. If rmctl stopped it, its exit status only shows how it handles the stop signal."""
+    reason = shortened(last.reason)
+    return (_exit_status(last) or reason) if last.cause == "exited" else (reason or _exit_status(last))
 
 
 def _next_start(at: float | None, now: float) -> str:
@@ -348,7 +356,8 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     rows = tuple((rfc3339(run.time), run.outcome, run.node or "-", run.detail + _skipped(run)) for run in runs)
     yield Section("last-runs", "Recent runs", rows)
     if exited := [instance for instance in nodes.list_instances(tx, uid=job.uid) if not instance.alive]:
-        yield Section("exits", "Exits", tuple(map(exit_cells, sorted(exited, key=lambda instance: -instance.at))))
+        exited.sort(key=lambda instance: -instance.at)
+        yield Section("exits", "Exits", tuple(exit_cells(instance, job.status.run_generation) for instance in exited))
         yield last_output(tx, job)
     if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
         yield Section("history", "Startup timeline", history.steps(tx, job))
@@ -364,21 +373,35 @@ def launch_sections(tx: Tx, job: Job) -> list[Section]:
     return []
 
 
-def exit_cells(instance: Instance) -> tuple[str, ...]:
+def exit_cells(instance: Instance, current_generation: int = 1) -> tuple[str, ...]:
     return (
         rfc3339(int(instance.at)),
-        f"attempt {instance.attempt}",
+        _attempt_name(instance.id, instance.attempt, current_generation),
         f"ran {format_duration(instance.ran_seconds)}",
         instance.node,
         joined(exit_status(instance.code, instance.signal), instance.reason, separator=": "),
     )
 
 
+def _attempt_name(instance: str, attempt: int, current_generation: int = 1) -> str:
+    """Name an attempt, with its generation unless the job has had only one."""
+    generation = generation_of(instance)
+    return (
+        describe_attempt(instance) if generation and max(generation, current_generation) > 1 else f"attempt {attempt}"
+    )
+
+
 def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
     """Return the last lines of output from the given attempt, or from the latest one if `attempt` is None."""
     tail = next((tail for tail in nodes.list_log_tails(tx, job.uid) if attempt in (None, tail.attempt)), None)
-    lines = tail.text.decode("utf-8", "replace").splitlines()[-OUTPUT_LINES:] if tail else []
-    return Section("output", f"Last output from attempt {tail.attempt if tail else 0}", tuple(lines), is_output=True)
+    if tail is None:
+        return Section("output", "Last output", (), is_output=True)
+    lines = tail.text.decode("utf-8", "replace").splitlines()[-OUTPUT_LINES:]
+    current = job.status.run_generation
+    title = f"Last output from {_attempt_name(tail.instance, tail.attempt, current)}"
+    if (generation_of(tail.instance) or current) < current:
+        title += f" (the current one is {current})"
+    return Section("output", title, tuple(lines), is_output=True)
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:

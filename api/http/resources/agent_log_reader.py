@@ -93,6 +93,11 @@ class OutputReader:
         self._line_open = False
         self._command = replace(command, instance=source.instance)
 
+    def end_line(self) -> bytes:
+        """Return the newline that the output so far lacks, if any, so that other text can follow it."""
+        was_open, self._line_open = self._line_open, False
+        return b"\n" if was_open else b""
+
     def restrict_to(self, task: TaskRow) -> None:
         """Update the task whose part of a slot's output is read. Its range is known only once it has ended."""
         self._command = replace(self._command, task=task)

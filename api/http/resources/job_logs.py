@@ -5,9 +5,10 @@ The store holds the last 64 KiB of the two most recent instances. Everything els
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
 from starlette.requests import Request
@@ -24,9 +25,10 @@ from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
-from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.instants import instant, rfc3339, rfc3339_milliseconds
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
+from rmctl.resources.records.attempts import generation_of
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 
@@ -66,6 +68,10 @@ class JobLogInfo:
     tail: LogTail | None
     nodes: tuple[str, ...]
     is_array: bool = False
+    current: str | None = None
+    """The ID of the running instance or, if the job has no such instance, of the latest generation's attempt."""
+    images: Mapping[str, str] = field(default_factory=dict)
+    """The image of each instance that is a container."""
 
 
 class LatestInstance(NamedTuple):
@@ -107,9 +113,10 @@ class LogRoutes:
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
-        if selected or (options.follow and queried_nodes and not missing):
+        if selected or (options.follow and (queried_nodes or options.timestamps) and not missing):
             headers = {
                 **_source_headers(selected, options),
+                **_current_header(job_info, selected[-1].instance if selected else None, options),
                 **({"Rmctl-Log-Slot": "true"} if job_info.is_array else {}),
                 **({"Rmctl-Log-Missing": ",".join(missing)} if missing else {}),
             }
@@ -117,6 +124,8 @@ class LogRoutes:
                 headers["Rmctl-Log-Earlier"] = "true"
             return keepalive.stream(self._stream(command, job_info, selected, options), interval, TEXT, headers)
         headers = _tail_headers(job_info.tail) | ({"Rmctl-Log-Stored": ",".join(missing)} if missing else {})
+        headers |= _current_header(job_info, job_info.tail.instance if job_info.tail else None, options)
+        headers |= {"Rmctl-Log-Untimed": "true"} if options.timestamps else {}
         stored = job_info.tail.text if job_info.tail else b""
         text = _apply_tail_limit(stored, options)
         if len(text) < len(stored):
@@ -143,10 +152,10 @@ class LogRoutes:
         self, command: ReadOutput, job_info: JobLogInfo, sources: list[Source], options: LogOptions
     ) -> AsyncGenerator[bytes, None]:
         command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
-        reader = None
+        reader: OutputReader | None = None
         for source in sources:
             if len(sources) > 1:
-                yield _title(source)
+                yield (reader.end_line() if reader else b"") + _title(source, job_info, options)
             reader = OutputReader(self._output, source, command, options.gap_mark)
             try:
                 async for data in reader.to_end():
@@ -154,7 +163,8 @@ class LogRoutes:
             except OutputUnavailable:
                 if options.follow and source is sources[-1]:
                     break  # resumes from here once the node responds
-                yield f"[rmctl: {source.node} is not responding; its output is incomplete]\n".encode()
+                notice = f"[rmctl: {source.node} is not responding; its output is incomplete]\n"
+                yield reader.end_line() + notice.encode()
         if options.follow:
             command = replace(command, since=0.0, last_lines=None, last_bytes=None)
             async for data in self._follow(command, job_info, reader, options):
@@ -167,6 +177,7 @@ class LogRoutes:
 
         If the node becomes unreachable, wait for it and resume from the same position.
         """
+        has_warned = False
         with self._hub.stream() as changed:
             while not self._hub.closed:
                 changed.clear()
@@ -187,8 +198,13 @@ class LogRoutes:
                     return
                 sources: list[Source] = []
                 if reader is None or latest.instance != reader.source.instance:
-                    sources, _ = await self._output.find(command, latest.nodes[:1])
+                    sources, missing = await self._output.find(command, latest.nodes[:1])
+                    if missing and options.timestamps and reader is None and latest.instance and not has_warned:
+                        has_warned = True
+                        yield f"[rmctl: {missing[0]} is not returning output with timestamps]\n".encode()
                 if sources and (reader is None or sources[-1].began > reader.source.began):
+                    if options.timestamps and reader is not None:
+                        yield reader.end_line() + _title(sources[-1], job_info, options)
                     reader = OutputReader(self._output, sources[-1], command, options.gap_mark)
                 elif ended:
                     return
@@ -275,8 +291,20 @@ def has_earlier(sources: list[Source], nodes: tuple[str, ...], since: float) -> 
     return len(nodes) > 1 or any(source.changed >= since for source in sources[:-1])
 
 
-def _title(source: Source) -> bytes:
-    return f"[rmctl: attempt {source.attempt} on {source.node}, from {rfc3339(float(int(source.began)))}]\n".encode()
+def _title(source: Source, job_info: JobLogInfo, options: LogOptions) -> bytes:
+    """Return an attempt's heading. Its timestamp is within the requested period, so that it is merged like a line."""
+    stamp = f"{rfc3339_milliseconds(max(source.began, options.since))} " if options.timestamps else ""
+    generation, image = generation_of(source.instance), job_info.images.get(source.instance)
+    version = (f", job generation {generation}" if generation else "") + (f", image {image}" if image else "")
+    began = rfc3339(int(source.began))
+    return f"{stamp}[rmctl: attempt {source.attempt} on {source.node}{version}, from {began}]\n".encode()
+
+
+def _current_header(job_info: JobLogInfo, shown: str | None, options: LogOptions) -> dict[str, str]:
+    """Name the current instance if the client asked for the latest output, and gets that of another instance."""
+    if options.attempt is not None or job_info.is_array or shown is None or job_info.current in (None, shown):
+        return {}
+    return {"Rmctl-Log-Current": str(job_info.current)}
 
 
 def _source_headers(selected: list[Source], options: LogOptions) -> dict[str, str]:
@@ -331,8 +359,12 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
     tails = nodes.list_log_tails(tx, job.uid)
     if isinstance(attempt, int):
         tails = tuple(tail for tail in tails if tail.attempt == attempt)
-    tail = select_tail(tails, previous=attempt == "previous" and running is not None)
-    return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes, job.spec.tasks is not None)
+    tail = next((tail for tail in tails if attempt != "previous" or tail.instance != running), None)
+    is_replaced = tail is not None and (generation_of(tail.instance) or math.inf) < job.status.run_generation
+    current = running or (f"{job.uid}.{job.status.run_generation}.{job.status.attempt}" if is_replaced else None)
+    starts = (effect.request for effect in effects.list_of(tx, job.uid) if effect.kind in START_EFFECTS)
+    images = {start["instance"]: image for start in starts if (image := start.get("spec", {}).get("image"))}
+    return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes, job.spec.tasks is not None, current, images)
 
 
 def _has_ended(tx: Tx, uid: str) -> bool:
@@ -347,8 +379,8 @@ def _find_newest(tx: Tx, uid: str) -> LatestInstance | None:
 
 
 def _newest(tx: Tx, uid: str) -> LatestInstance:
-    instances = [instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared"]
-    latest = sorted(instances, key=lambda instance: (instance.alive, instance.started_at or 0.0), reverse=True)
+    started = [instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared"]
+    latest = sorted(started, key=lambda instance: (instance.alive, instance.started_at or 0.0), reverse=True)
     older = [
         effect.target
         for effect in reversed(effects.list_of(tx, uid))
@@ -359,10 +391,4 @@ def _newest(tx: Tx, uid: str) -> LatestInstance:
 
 
 def _current(tx: Tx, uid: str) -> tuple[bool, LogTail | None]:
-    return resources.by_uid(tx, uid) is not None, select_tail(nodes.list_log_tails(tx, uid), previous=False)
-
-
-def select_tail(tails: tuple[LogTail, ...], *, previous: bool) -> LogTail | None:
-    """Return the tail of the latest instance, or of the previous one. `tails` must be ordered newest first."""
-    index = 1 if previous else 0
-    return tails[index] if index < len(tails) else None
+    return resources.by_uid(tx, uid) is not None, next(iter(nodes.list_log_tails(tx, uid)), None)
