@@ -66,6 +66,8 @@ class Request:
     """Required labels and their values; "*" matches any value. The first missing label is reported."""
     pin: str | None = None
     """The only node that may be used."""
+    may_run_elsewhere: bool = field(default=False, compare=False)
+    """Whether a `pin` would be rmctl's own choice, as for an update in place: nothing ties the job to a node."""
     excluded: Mapping[str, str] = field(default_factory=dict)
     """Nodes that must not be used, each with a reason."""
     second_chance: frozenset[str] = frozenset()

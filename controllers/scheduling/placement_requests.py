@@ -116,6 +116,8 @@ def request_for(
     elif pin is not None and spec.data_node not in (None, pin):
         excluded = {**(excluded or {}), pin: f"its replica's data is on {spec.data_node}"}
         second_chance -= {pin}
+    required_nodes = (job_spec.node for job_spec in (spec, *(member.spec for member in group)))
+    pin = pin or spec.data_node or next(filter(None, required_nodes), None)
     return Request(
         owner=owner_of(ref),
         pool=spec.pool,
@@ -124,12 +126,8 @@ def request_for(
         job=spec.job_name,
         amounts=amounts,
         room=group_amounts,
-        pin=pin
-        or spec.data_node
-        or next(
-            (job_spec.node for job_spec in (spec, *(member.spec for member in group)) if job_spec.node is not None),
-            None,
-        ),
+        pin=pin,
+        may_run_elsewhere=pin is None,
         ports=spec.requirements.host_ports,
         group_ports=tuple(port for member in unplaced for port in member.spec.requirements.host_ports),
         labels=capability_labels(tuple(dict.fromkeys(capabilities)))
