@@ -78,7 +78,7 @@ def _rejections(request: Request, node: NodeView, context: PlanContext) -> Itera
 def pin(request: Request, node: NodeView, context: PlanContext) -> str | None:
     if request.pin is None or request.pin == node.name:
         return None
-    return wording.excluded(f"the job is pinned to {request.pin}")
+    return wording.excluded(wording.pinned(request.pin, by_choice=request.may_run_elsewhere))
 
 
 def pool(request: Request, node: NodeView, context: PlanContext) -> str | None:

@@ -14,7 +14,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
-from rmctl.placement.wording import port_in_use, shortage
+from rmctl.placement.wording import pinned, port_in_use, shortage
 
 MAX_NAMED_TYPES = 4
 
@@ -40,7 +40,7 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
     if not tier.elastic:
         return "fixed"
     if request.pin is not None:
-        return f"the job is pinned to {request.pin}"
+        return pinned(request.pin, by_choice=request.may_run_elsewhere)
     if tier.closed:
         return tier.closed
     if not policy.provisioning:

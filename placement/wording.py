@@ -78,6 +78,11 @@ def no_schedule_reason(reason: str) -> str:
     return f"has {reason}" if reason.startswith("no ") else f"is {reason}"
 
 
+def pinned(node: str, *, by_choice: bool) -> str:
+    """Say why only one node is considered. "Pinned" is reserved for a job whose spec or data ties it to the node."""
+    return f"rmctl had already chosen {node} for the job" if by_choice else f"the job is pinned to {node}"
+
+
 def excluded(reason: str) -> str:
     """Describe a node that has capacity but is ruled out for this job."""
     return f"is excluded: {reason}"
