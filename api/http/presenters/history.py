@@ -46,7 +46,10 @@ def placement_rows(tx: Tx, job: Job) -> tuple[Row, ...]:
     if best is None:
         return ()
     tied = decision.payload.get("drawn") or ()
-    rows: list[Row] = [(str(best["node"]), "chosen", _advantage(ranked, tied))]
+    was_alone = "pin" in decision.payload.get("replay", ())
+    rows: list[Row] = [
+        (str(best["node"]), "chosen", "the only node considered" if was_alone else _advantage(ranked, tied))
+    ]
     for plan in ranked[:MAX_RANKED]:
         if plan is not best:
             equal = plan["node"] in tied
