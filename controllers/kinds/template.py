@@ -59,8 +59,8 @@ def _owner(job: Job) -> Ref:
 
 def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) -> tuple[Condition, ...]:
     if not unfinished:
-        listed = counted(len(template.spec.images), "image") if template.spec.images else "no images"
-        return (condition("Ready", True, "Valid", f"is valid and lists {listed}"),)
+        listed = f" and lists {counted(len(template.spec.images), 'image')}" if template.spec.images else ""
+        return (condition("Ready", True, "Valid", f"is valid{listed}"),)
     for user in unfinished:
         if stage_of(user, template) == "halted" and user.status.rollout.halt is not None:
             problem = f"the rollout of {user.ref} has halted: {user.status.rollout.halt.message}"

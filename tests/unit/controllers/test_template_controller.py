@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rmctl.controllers.kinds.template import TemplateController
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
@@ -44,3 +46,9 @@ def test_template_waits_for_its_users_and_is_enqueued_by_the_awaited_one_or_a_ha
     assert [templates_to_enqueue(user, done, [template]) for user in users] == [(), (template.ref,), ()]
     halted = rolling.model_copy(update={"halt": Halt(reason="Failed", job="a.primary.web", message="exit 1")})
     assert templates_to_enqueue(users[0], a_user("a", 2, halted).status, [template]) == (template.ref,)
+
+
+def test_a_template_without_images_to_prefetch_does_not_mention_images() -> None:
+    template = replace(a_template(), spec=TemplateSpec.model_validate({"image": "shop:1"}))
+    (ready,) = TemplateController().decide(template, (), Facts(now=0)).status.conditions
+    assert ready.message == "is valid"
