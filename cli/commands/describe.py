@@ -11,6 +11,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch_summaries
 from rmctl.cli.client.kinds import find_kind
+from rmctl.cli.client.name_lookup import resolve_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets
 from rmctl.cli.commands.events import event_lines, fetch_events
@@ -73,12 +74,14 @@ def describe(
 
 def why(
     context: typer.Context,
-    what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME or KIND/NAME")],
+    what: Annotated[
+        list[str], typer.Argument(metavar="[KIND] NAME", help="KIND NAME, KIND/NAME, or NAME if it is unique")
+    ],
 ) -> int:
     """Explain the current state of a resource. Every suggestion has been checked by the scheduler."""
     session: Session = context.obj
     output_format = session.output("json", "yaml")
-    for index, target in enumerate(named_targets(what, session.kind)):
+    for index, target in enumerate(resolve_targets(session, what, "why")):
         report = _get_report(session, target)
         if output_format:
             emit(report, output_format)

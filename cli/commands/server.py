@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
@@ -23,6 +24,7 @@ from rmctl.cli.views.wire import ReferenceClock
 from rmctl.resources.durations import format_age, format_duration
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
+START_TIMEOUT = "1m"
 STOP_TIMEOUT = "30s"
 POLL_SECONDS = 0.1
 LABELS = {"startedAt": "started", "listeners": "addresses", "queueDepth": "queue", "held": "paused"}
@@ -71,11 +73,16 @@ def server(
 
 
 @app.command("status")
-def status(context: typer.Context) -> int:
-    """Show the server's process, version, addresses and store."""
+def status(
+    context: typer.Context,
+    wait: Annotated[bool, typer.Option("--wait", help="wait until the server accepts connections")] = False,
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = START_TIMEOUT,
+) -> int:
+    """Show the server's process, version, addresses and store. Exits 4 if it is unreachable."""
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
-    info = session.client.get(paths.SERVER)
+    timeout_seconds = parse_duration(timeout, "--timeout")
+    info = _fetch_info(session, timeout_seconds if wait else 0.0)
     if output_format:
         emit(info, output_format)
         return 0
@@ -86,6 +93,18 @@ def status(context: typer.Context) -> int:
     hidden = ("pid", "kind", "apiVersion", "metadata")
     out_lines(table_lines([(LABELS.get(key, key), _cell(value)) for key, value in info.items() if key not in hidden]))
     return 0
+
+
+def _fetch_info(session: Session, timeout_seconds: float) -> dict[str, Any]:
+    """Return the server's status, retrying until the timeout for as long as nothing listens at its address."""
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        try:
+            return session.client.get(paths.SERVER)
+        except Unreachable as error:
+            if error.errno not in (errno.ENOENT, errno.ECONNREFUSED) or time.monotonic() >= deadline:
+                raise
+        time.sleep(POLL_SECONDS)
 
 
 def list_servers(session: Session, names: list[str], output_format: str, *, headers: bool) -> int:
@@ -180,8 +199,6 @@ def _has_exited(session: Session, error: Unreachable, pid: object) -> bool:
 
 
 def _await_exit(session: Session, timeout: float, pid: object) -> None:
-    import time
-
     from rmctl.cli.client.watching import Deadline
 
     deadline = Deadline(timeout)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import sys
+import time
+from collections.abc import Callable, Hashable
 from types import TracebackType
 from typing import Self
 
 from rmctl.cli.output.terminal import print_info, supports_color
+
+REPEAT_SECONDS = 30.0
 
 
 class Progress:
@@ -23,9 +27,9 @@ class Progress:
     ) -> None:
         """Remove the live view, if any."""
 
-    def update(self, name: str, state: str) -> None:
-        """Report an item's state, unless it is unchanged."""
-        if self._states.get(name) != state:
+    def update(self, name: str, state: str, stage: Hashable = None) -> None:
+        """Report an item's state, unless it is unchanged. States of the same `stage` differ only in progress."""
+        if self._states.get(name) != state and self._is_due(name, stage):
             self._states[name] = state
             self._show(name, state)
 
@@ -35,12 +39,27 @@ class Progress:
     def finish(self, name: str, outcome: str) -> None:
         """Report an item's outcome in the live view. In line mode, the command prints the outcome itself."""
 
+    def _is_due(self, _name: str, _stage: Hashable) -> bool:
+        return True
+
     def _show(self, name: str, state: str) -> None:
         """Display a new state."""
 
 
 class LineProgress(Progress):
-    """Prints a line whenever an item's state changes."""
+    """Prints a line whenever an item's state changes, but only an occasional one for progress within a stage."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        super().__init__()
+        self._clock = clock
+        self._printed: dict[str, tuple[Hashable, float]] = {}
+
+    def _is_due(self, name: str, stage: Hashable) -> bool:
+        last_stage, printed_at = self._printed.get(name, (None, 0.0))
+        if stage is not None and stage == last_stage and self._clock() < printed_at + REPEAT_SECONDS:
+            return False
+        self._printed[name] = (stage, self._clock())
+        return True
 
     def _show(self, name: str, state: str) -> None:
         print_info(f"{name}  {state}")

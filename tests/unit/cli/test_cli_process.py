@@ -156,7 +156,7 @@ def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytes
         ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.EXTRA_ARGUMENT]),
         ("secret frob", "rmctl secret --help"),
         ("get jobs --frob", "rmctl get --help"),
-        ("why hello", "specify the kind before the name, such as bundle/hello"),
+        ("describe hello", "specify the kind before the name, such as bundle/hello"),
     ],
 )
 def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, args: str, hint: str) -> None:
