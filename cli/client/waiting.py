@@ -199,7 +199,8 @@ class WaitTracker:
         if state.reason == "-" or (state.reason == "Deleting" and not state.message):
             return
         message = f": {self._scope(state.message, namespace(document))}" if state.message else ""
-        self.progress.update(title(document), f"{state.reason}{message}{_empty_pool_hint(document, self.is_limited)}")
+        text = f"{state.reason}{message}{_empty_pool_hint(document, self.is_limited)}"
+        self.progress.update(title(document), text, _progress_stage(document))
 
     def _raise_if_stalled(self, document: Document) -> None:
         stall = stalled_condition(document)
@@ -226,6 +227,13 @@ class WaitTracker:
         message, project = f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", key[1]
         hint = scoped(f"rmctl why {target}", project) if key in self.latest else ""
         return TimedOut(self._scope(message, project), hint=hint)
+
+
+def _progress_stage(document: Document) -> tuple[object, ...] | None:
+    """Identify a stage whose message changes only to show progress: a job's download, or a bundle's start."""
+    is_starting = document.get("kind") == BUNDLE.name and ready(document).reason == "Starting"
+    is_delayed = blocker(document).get("reason") == "StartDelayed"
+    return (status(document).get("phase"), status(document).get("pid")) if is_starting or is_delayed else None
 
 
 def _empty_pool_hint(job: Document, is_limited: bool) -> str:
