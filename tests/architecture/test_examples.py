@@ -66,6 +66,11 @@ def test_the_readme_matches_the_custom_kind_example() -> None:
     assert shown_code == code
 
 
+def test_the_readme_matches_the_proxy_example() -> None:
+    (shown,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    assert YAML(typ="safe", pure=True).load(shown)["spec"] == documents(DIRECTORY / "13-proxy" / "site.yaml")[0]["spec"]
+
+
 def test_inline_example_programs_compile() -> None:
     commands = [job.command for spec in bundles().values() for job in spec.jobs if job.command]
     programs = [command[-1] for command in commands if command[0] == "python3" and "-c" in command]

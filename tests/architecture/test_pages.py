@@ -81,7 +81,7 @@ def _string_literals(nodes: Iterable[ast.AST]) -> Iterator[str]:
 def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Path) -> None:
     for job in document["spec"].get("jobs", ()):
         for path, file in job.get("files", {}).items():
-            if "from" in file:
+            if isinstance(file, dict) and "from" in file:
                 (Path.mkdir if path == "." else Path.touch)(tmp_path / file["from"])
     inline_files(document, str(tmp_path / "page.yaml"))
     parse(BY_NAME[document["kind"]].spec, document["spec"])

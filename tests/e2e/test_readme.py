@@ -27,6 +27,7 @@ VARYING = (
 )
 
 
+@pytest.mark.needs("nginx", "curl")
 def test_every_command_prints_what_the_readme_shows(request: pytest.FixtureRequest) -> None:
     update = request.config.getoption("--update-golden")
     text = README.read_text(encoding="utf-8")
