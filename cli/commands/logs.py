@@ -246,7 +246,7 @@ def _print_job(
     elif previous or (truncated and tail is None):
         more = _omitted_output_hint(text, headers) if truncated else ""
         instance = headers.get("rmctl-log-instance", "-")
-        generation = f" of job generation {number}" if (number := generation_of(instance)) else ""
+        generation = f", job generation {number}" if (number := generation_of(instance)) else ""
         print_info(f"attempt {headers.get('rmctl-log-attempt', '-')}{generation}, instance {instance}{more}")
     return 0
 
