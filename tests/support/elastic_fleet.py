@@ -152,6 +152,7 @@ class ElasticFleet:
         self.becomes_ready = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
         """The devices that instances report, by instance type."""
+        self.secrets: dict[tuple[str, ...], str] = {}
         self._directory, self._client = directory, clouds.client("aws")
         self._booted: set[str] = set()
         self._start_server()
@@ -166,7 +167,10 @@ class ElasticFleet:
         self.store = Store.open(self._directory, self.clock, WATCHES, synchronous="OFF")
         self._connections = Connections(partial(InlinePromise, self._execute_commands))
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
-        drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]
+        drivers = [
+            InlineAgentDriver(AgentDriver(self._connections, secrets=lambda *key: self.secrets.get(key))),
+            machines,
+        ]
         self.audit = MachineAudit(self.store, self.clock, [machines])
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
         self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=SCHEDULING)
