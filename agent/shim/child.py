@@ -54,6 +54,7 @@ class Child:
         self.cause: str | None = None
         self.reason = ""
         self.kill_at: float | None = None
+        self._is_group_terminated = False
         self._has_children = True
         self._earlier_oom_kills = 0
         self.output, self._output_end = os.pipe2(os.O_CLOEXEC)
@@ -135,6 +136,14 @@ class Child:
         self.kill_at = kill_at
         if self.status is None:
             signal_group(self.pid, signal.SIGTERM)
+            self._is_group_terminated = True
+
+    def terminate(self, pids: list[int]) -> None:
+        """Send SIGTERM to those processes that `stop` has not reached. Many programs take a second one as an abort."""
+        for pid in pids:
+            with suppress(ProcessLookupError, PermissionError):
+                if not (self._is_group_terminated and os.getpgid(pid) == self.pid):
+                    os.kill(pid, signal.SIGTERM)
 
     def kill(self) -> None:
         signal_each([self.pid, *self.list_processes()], signal.SIGKILL)

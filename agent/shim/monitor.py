@@ -18,6 +18,7 @@ from rmctl.agent.shim.processes import FENCED, boottime, signal_each, stat, stop
 from rmctl.resources.records.exits import NODE_SHUTDOWN, time_limit_exceeded
 
 STRAY_GRACE_SECONDS = 2.0
+"""How long a job's remaining processes get if its main process exits without having been asked to stop."""
 FENCE_GRACE_SECONDS = 10.0
 SCAN_SECONDS = 0.05
 MAX_WAIT_SECONDS = 86400.0
@@ -106,10 +107,9 @@ class JobMonitor:
             running = [pid for pid in remaining if (process := stat(pid)) and process.state not in "ZX"]
             if running and self._child.status == 0 and not self._child.reason:
                 self._child.reason = stopped_in_background(len(running))
-            signal_each(remaining, signal.SIGTERM)
-            limit = now + STRAY_GRACE_SECONDS
-            self._strays_at = limit if self._child.kill_at is None else min(limit, self._child.kill_at)
-        if now >= self._strays_at:
+            self._child.terminate(remaining)
+            self._strays_at = now + STRAY_GRACE_SECONDS
+        if now >= (self._strays_at if self._child.kill_at is None else self._child.kill_at):
             signal_each(remaining, signal.SIGKILL)
         return not remaining
 

@@ -129,6 +129,8 @@ class Slot:
         )
 
     def _not_run(self, problem: str) -> TaskExit:
+        self._log.write(f"[rmctl: the task could not start: {problem}]\n".encode(errors="backslashreplace"))
+        self._log.finish()
         return TaskExit(FAILED_TO_RUN, None, "exited", problem[-MAX_REASON_LENGTH:], 0.0, self._log.offset)
 
     def _finish(self) -> dict[str, Any]:

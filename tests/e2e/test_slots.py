@@ -12,6 +12,7 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.errors import NO_CAPACITY
+from rmctl.agent.shim.monitor import STRAY_GRACE_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.effect import STOPPED_FIRST
 from rmctl.resources.records.task_report import MAX_OUTPUT_BYTES, Task, TaskBatch
@@ -67,9 +68,10 @@ async def test_references_are_resolved_per_task(server: ScriptedServer) -> None:
     tasks = (Task(4, 2, {"lr": "${x}"}), Task(5, 1), Task(6, 1, {"lr": "2", "seed": "8"}))
     await array.start_slots(TaskBatch(1, tasks, last=True))
     results = (await array.exit()).progress.results
+    problem = "command[3]: unknown reference ${param.lr}"
     assert [(result.exit.code, result.reason, (await array.output(0, result)).data) for result in results] == [
         (0, "", b"4/${x}/7 run-4 4 2 ${x} 7\n"),
-        (127, "command[3]: unknown reference ${param.lr}", b""),
+        (127, problem, f"[rmctl: the task could not start: {problem}]\n".encode()),
         (0, "", b"6/2/8 run-6 6 1 2 8\n"),
     ]
 
@@ -85,10 +87,9 @@ async def test_a_missing_program_fails_the_task_but_not_the_slot(server: Scripte
     array = Array.of(server, command=["${param.program}"])
     tasks = (Task(0, 1, {"program": "no-such-program"}), Task(1, 1, {"program": "true"}))
     await array.start_slots(TaskBatch(1, tasks, last=True))
-    assert [(result.exit.code, result.reason) for result in (await array.exit()).progress.results] == [
-        (127, "no-such-program: No such file or directory"),
-        (0, ""),
-    ]
+    results, problem = (await array.exit()).progress.results, "no-such-program: No such file or directory"
+    assert [(result.exit.code, result.reason) for result in results] == [(127, problem), (0, "")]
+    assert (await array.output(0, results[0])).data.decode() == f"[rmctl: the task could not start: {problem}]\n"
 
 
 async def test_tasks_behind_a_slow_one_are_returned_and_a_stop_ends_the_running_one(server: ScriptedServer) -> None:
@@ -121,6 +122,29 @@ async def test_the_time_limit_ends_a_plain_job(server: ScriptedServer) -> None:
     await job.start_plain()
     ended = await job.exit()
     assert (ended.exit.cause, ended.reason) == ("timeLimit", "exceeded its time limit of 0.1s")
+
+
+async def test_a_stop_gives_every_process_one_signal_and_the_whole_grace_period(server: ScriptedServer) -> None:
+    """Each worker needs longer to save than the processes of a job that has exited by itself would get."""
+    save = f"echo $0 >>signals; (sleep {STRAY_GRACE_SECONDS + 0.5} && touch $0.saved) &"
+    worker = f"trap '{save}' TERM; echo $$ >$0; until [ -e $0.saved ]; do sleep 0.05; done"
+    script = 'setsid sh -c "$0" detached & until [ -s detached ]; do sleep 0.05; done; sh -c "$0" pid; true'
+    plain, array = (Array.of(server, command=["sh", "-c", script, worker], stop_grace_seconds=60) for _ in range(2))
+    await plain.start_plain()
+    await array.start_slots(a_batch(1, [0]))
+    for job in (plain, array):
+        await job.blocked_pid()
+        await job.command(stop=True)
+    for job in (plain, array):
+        await job.exit()
+        assert sorted(path.name for path in job.directory.glob("*.saved")) == ["detached.saved", "pid.saved"]
+        assert sorted((job.directory / "signals").read_text().split()) == ["detached", "pid"]
+
+
+async def test_a_process_that_outlives_its_script_is_killed_after_the_grace_period(server: ScriptedServer) -> None:
+    job = Array.of(server, "(trap '' TERM; sleep 1000); true", time_limit_seconds=0.3, stop_grace_seconds=0.1)
+    await job.start_plain()
+    assert (await job.exit()).exit.cause == "timeLimit"
 
 
 async def test_leftover_processes_are_gone_before_the_next_task_starts(server: ScriptedServer) -> None:
