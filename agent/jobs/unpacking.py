@@ -1,7 +1,8 @@
 """Unpacks a job's blobs into its directory, or into the directories that its container mounts.
 
 Every path is opened one component at a time without following symlinks, so nothing is written outside the directory.
-An interrupted unpack leaves no partial file under its final name, and the next start repeats it.
+An interrupted unpack leaves no partial file under its final name, and the next start repeats it. Otherwise, a blob is
+unpacked into a job's directory only once, so that a retry finds what the previous attempt has saved there.
 """
 
 from __future__ import annotations
@@ -9,25 +10,35 @@ from __future__ import annotations
 import errno
 import os
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
-from typing import IO
+from typing import IO, TypedDict
 
 from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.jobs import job_files
 from rmctl.agent.jobs.directories import open_directory
 from rmctl.agent.jobs.job_files import FIELD, MODE, FileLocations, mount_name, replace_entry, reporting_full_disk
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_json, replace_json
+from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.start_request import JobFile
 from rmctl.resources.archives import Entry, InvalidArchive, list_entries, read_entries
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.blobs import ROOT
 
 EXECUTABLE_MODE = 0o755
 MOUNTED = "mounted"
 """The name of an unpacked blob within its private directory, if a container mounts it."""
 CachedBlob = Callable[[str], Path]
+
+
+class Unpacked(TypedDict):
+    """The entries of a blob that have been written to the job directory, and when that first finished."""
+
+    paths: list[str]
+    at: float
 
 
 def write_all(
@@ -49,16 +60,66 @@ def _unpack(files: Sequence[JobFile], locations: FileLocations, cached: CachedBl
     """Replace the entries of earlier blobs, and return the container mounts, keyed by container path and mode."""
     blobs = sorted((file for file in files if file.blob), key=lambda file: (file.path != ROOT, file.path))
     listed = {file.path: _list(file, cached(file.blob)) for file in blobs}
-    mounts = {}
+    inside = [file for file in blobs if not file.path.startswith("/")]
+    sources = {path: file.blob for file in inside for path in listed[file.path]}
+    sources |= {file.path: "" for file in files if not file.blob and not file.path.startswith("/")}
+    _check_nesting(sources)
+    record = read_json(locations.unpacked) or {"paths": []}
+    done = _find_unpacked(record, sources, locations.jobs / locations.name)
+    skipped = {path for blob in done.values() for path in blob["paths"]}
+    paths, mounts = {path for file in inside for path in listed[file.path]}, {}
     with reporting_full_disk():
-        _replace_record(locations, {path for name, paths in listed.items() if name[0] != "/" for path in paths})
+        _remove_entries(locations, set(record["paths"]) - paths)
+        record = _save_record(locations, record, paths, done)  # before the entries are created
         for file in blobs:
             if file.path.startswith("/"):
                 _extract(file, cached(file.blob), locations.mounts, mount_name(file), MOUNTED)
                 mounts[f"{file.path}:ro"] = str(locations.mounts / mount_name(file) / MOUNTED)
-            else:
-                _extract(file, cached(file.blob), locations.jobs, locations.name, file.path)
+            elif not skipped.issuperset(listed[file.path]):
+                _extract(file, cached(file.blob), locations.jobs, locations.name, file.path, skipped)
+        for digest in {file.blob for file in inside}:
+            written = sorted(path for path, source in sources.items() if source == digest)
+            done = {**done, digest: Unpacked(paths=written, at=done[digest]["at"] if digest in done else time.time())}
+        _save_record(locations, record, paths, done)
     return mounts
+
+
+def _check_nesting(paths: Collection[str]) -> None:
+    """Raise InvalidSpec if the job's files need one path to be both a directory and a file or symlink."""
+    directories: set[str] = set()
+    for path in paths:
+        parent = posixpath.dirname(path)
+        while parent and parent not in directories:
+            if parent in paths:
+                problem = f'"{parent}" is a file or symbolic link, but "{path}" needs it to be a directory'
+                raise InvalidSpec(f"{FIELD}: {problem}; move one of them")
+            directories.add(parent)
+            parent = posixpath.dirname(parent)
+
+
+def _find_unpacked(record: Document, sources: Mapping[str, str], directory: Path) -> dict[str, Unpacked]:
+    """Return the entries that must not be written again, by digest. `sources` maps each wanted path to its digest.
+
+    Entries are not synced to disk. After a reboot, or if none of them is left, only those that the job has changed are
+    therefore trusted.
+    """
+    done = {}
+    for digest, blob in record.get("blobs", {}).items():
+        paths = [path for path in blob["paths"] if sources.get(path) == digest]
+        remains = any(_changed_at(directory / path) for path in paths if not path.endswith("/"))
+        if not remains or record["boot_id"] != boot_id():
+            paths = [path for path in paths if path[-1] != "/" and _changed_at(directory / path) > blob["at"]]
+        if paths:
+            done[digest] = Unpacked(paths=paths, at=blob["at"])
+    return done
+
+
+def _changed_at(path: Path) -> float:
+    """Return when a file was last changed or replaced, or 0 if it does not exist."""
+    try:
+        return path.lstat().st_ctime
+    except OSError:
+        return 0.0
 
 
 @contextmanager
@@ -80,7 +141,11 @@ def _list(file: JobFile, path: Path) -> list[str]:
         entries.append(Entry(ROOT, "directory"))
     elif file.path == ROOT:
         raise InvalidSpec(f'{FIELD}: "{ROOT}" is the job directory, but its blob is a single file')
-    return [_join(file.path, entry.path) + "/" * (entry.type == "directory") for entry in entries]
+    return [_path_of(file.path, entry) for entry in entries]
+
+
+def _path_of(target: str, entry: Entry) -> str:
+    return _join(target, entry.path) + "/" * (entry.type == "directory")
 
 
 def _is_single_file(entries: Sequence[Entry]) -> bool:
@@ -91,29 +156,33 @@ def _join(parent: str, path: str) -> str:
     return posixpath.normpath(f"{parent}/{path}")
 
 
-def _replace_record(locations: FileLocations, paths: set[str]) -> None:
-    """Remove the entries that are no longer wanted, and record the wanted ones before they are created.
+def _remove_entries(locations: FileLocations, paths: set[str]) -> None:
+    """Remove entries that are no longer wanted, before new ones of another type may replace them.
 
-    Removal comes first, because a new entry may replace an old one of another type. A directory remains as long as it
-    contains files that the job has written.
+    A directory remains as long as it contains files that the job has written.
     """
-    previous = set((read_json(locations.unpacked) or {"paths": []})["paths"])
-    for path in sorted(previous - paths - {f"{ROOT}/"}, reverse=True):
+    for path in sorted(paths - {f"{ROOT}/"}, reverse=True):
         parent, name = posixpath.split(path.removesuffix("/"))
         with suppress(OSError, JobRejected), _opened(locations.jobs, locations.name, parent) as directory:
             (os.rmdir if path.endswith("/") else os.unlink)(name, dir_fd=directory)
+
+
+def _save_record(locations: FileLocations, stored: Document, paths: set[str], done: Mapping[str, Unpacked]) -> Document:
+    """Record the entries that may exist, and those that are known to have been written. Returns the record."""
+    record = {"paths": sorted(paths), "blobs": done, "boot_id": boot_id()}
     if not paths:
         locations.unpacked.unlink(missing_ok=True)
-    elif paths != previous:
+    elif record != stored:
         locations.unpacked.parent.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-        replace_json(locations.unpacked, {"paths": sorted(paths)})
+        replace_json(locations.unpacked, record)
+    return record
 
 
-def _extract(file: JobFile, blob_path: Path, base: Path, name: str, target: str) -> None:
-    """Extract a blob to the path `target` within the directory `base/name`."""
+def _extract(file: JobFile, blob_path: Path, base: Path, name: str, target: str, skipped: Container[str] = ()) -> None:
+    """Extract a blob to the path `target` within the directory `base/name`. `skipped` holds paths from `_list`."""
     is_directory = True
     with _open_blob(file, blob_path) as blob:
-        entries = read_entries(blob, file.blob)
+        entries = (item for item in read_entries(blob, file.blob) if _path_of(target, item[0]) not in skipped)
         for parent, siblings in groupby(entries, lambda item: posixpath.dirname(_join(target, item[0].path))):
             with _opened(base, name, parent) as directory:
                 for entry, content in siblings:

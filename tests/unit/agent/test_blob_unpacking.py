@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
+import time
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
@@ -18,6 +20,7 @@ from rmctl.agent.jobs.unpacking import write_all
 from rmctl.agent.start_request import Deferred, JobFile
 from rmctl.api.proto import agent_pb2 as wire
 from tests.support.archives import Packed, directory, member, packed, symlink
+from tests.support.waiting import until
 
 
 class Node:
@@ -79,6 +82,52 @@ def test_a_new_version_removes_old_entries_but_not_the_jobs_own_files(node: Node
     assert (sorted(node.tree()), node.tree()["moved"]) == (["moved", "out", "out/result"], "644 text")
 
 
+def test_a_retry_finds_what_the_job_has_saved_or_removed(node: Node) -> None:
+    files: dict[str, Packed | str] = {
+        ".": packed(member("epoch", b"0"), member("first-run"), member("conf", b"default")),
+        "model": packed(member(".", b"random")),
+        "conf": "mine",
+    }
+    node.write(files)
+    for name in ("epoch", "model", "conf"):
+        (node.job / name).write_text("saved")
+    (node.job / "first-run").unlink()
+    node.write(files)
+    assert node.tree() == {"epoch": "644 saved", "model": "644 saved", "conf": "644 mine"}
+    node.write({".": files["."], "model": packed(member(".", b"new"))})
+    assert node.tree() == {"epoch": "644 saved", "model": "644 new", "conf": "644 default"}
+    shutil.rmtree(node.job)
+    node.write({".": files["."]})
+    assert node.tree() == {"epoch": "644 0", "first-run": "644 ", "conf": "644 default"}
+
+
+def test_after_a_reboot_only_the_entries_that_the_job_has_not_changed_are_written_again(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files: dict[str, Packed | str] = {".": packed(member("epoch", b"0"), member("lib/code", b"code"), member("kept"))}
+    node.write(files)
+    unpacked_at, untouched = time.time(), (node.job / "kept").stat().st_ino
+    (node.job / "lib/code").unlink()
+    until(lambda: (node.job / "epoch").write_text("50") and (node.job / "epoch").stat().st_ctime > unpacked_at)
+    for boot in ("second", "third"):
+        monkeypatch.setattr(unpacking, "boot_id", boot.lower)
+        node.write(files)
+        assert node.tree() == {"epoch": "644 50", "lib": "755 directory", "lib/code": "644 code", "kept": "644 "}
+        assert boot == "third" or (node.job / "kept").stat().st_ino != untouched
+
+
+@pytest.mark.parametrize(
+    ("path", "obstacle", "inside"),
+    [("link/a/conf", "link", "link/a/conf"), ("file/conf", "file", "file/conf"), ("dir", "dir", "dir/")],
+)
+def test_a_file_that_conflicts_with_a_blob_is_an_invalid_spec(
+    node: Node, path: str, obstacle: str, inside: str
+) -> None:
+    with pytest.raises(InvalidSpec, match=f'"{obstacle}" is a file or symbolic link, but "{inside}" needs it to be a'):
+        node.write({".": packed(symlink("link", "/mnt"), member("file"), directory("dir")), path: "text"})
+    assert not node.job.exists()
+
+
 def test_nothing_is_written_or_removed_through_a_symlink(node: Node, tmp_path: Path) -> None:
     (outside := tmp_path / "outside").mkdir()
     (outside / "a").write_text("private")
@@ -88,8 +137,8 @@ def test_nothing_is_written_or_removed_through_a_symlink(node: Node, tmp_path: P
         (node.job / name).rename(tmp_path / name)
         (node.job / name).symlink_to(target)
     with pytest.raises(JobRejected, match='files: "dir" is not a directory inside the job directory'):
-        node.write({".": blob})
-    with pytest.raises(JobRejected, match='files: "link" is not a directory inside the job directory'):
+        node.write({".": packed(member("a", b"newer"), member("dir/a", b"newer"))})
+    with pytest.raises(InvalidSpec, match='files: "link" is a file or symbolic link'):
         node.write({".": packed(symlink("link", str(outside))), "link": blob})
     assert {path.name: path.read_text() for path in outside.iterdir()} == {"a": "private"}
 
