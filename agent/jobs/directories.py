@@ -6,11 +6,11 @@ import errno
 import fcntl
 import os
 import re
-import shutil
 import stat
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 
@@ -55,6 +55,14 @@ class ExitFile:
     reason: str
     cause: ExitCause | None = None
     """None if an older shim or agent recorded only a reason."""
+
+
+class _Level(NamedTuple):
+    """A directory that is being emptied, and its remaining entries."""
+
+    name: str
+    identity: os.stat_result
+    entries: list[str]
 
 
 class InstanceDirectory:
@@ -252,15 +260,7 @@ def remove_tree(path: Path) -> None:
         return
     if (mount := _find_mount(path)) is not None:
         raise OSError(errno.EBUSY, f"a file system is mounted at {mount}; unmount it")
-    try:
-        shutil.rmtree(path, ignore_errors=True)
-        if path.exists():
-            _make_writable(path)
-            shutil.rmtree(path, ignore_errors=True)
-        if path.exists():
-            shutil.rmtree(path)  # raises the first error
-    except RecursionError as error:
-        raise OSError(errno.ELOOP, "its directories are nested too deeply") from error
+    _remove_directory(path)
 
 
 def _find_mount(path: Path) -> Path | None:
@@ -274,12 +274,48 @@ def _find_mount(path: Path) -> Path | None:
     return None
 
 
-def _make_writable(path: Path) -> None:
-    """Make all directories writable. Some programs leave read-only ones behind, such as Go's module cache."""
-    with suppress(OSError):
-        path.chmod(stat.S_IRWXU)
-    for parent, directories, _ in os.walk(path):
-        for directory in (Path(parent, name) for name in directories):
-            with suppress(OSError):
-                if not directory.is_symlink():
-                    directory.chmod(stat.S_IRWXU)
+def _remove_directory(path: Path) -> None:
+    """Remove as much as possible, then raise the first error.
+
+    A tree can be deeper than the limits on recursion, path length and open files, so only one directory is kept open.
+    """
+    current, error = os.open(path.parent, OPEN & ~os.O_NOFOLLOW), None
+    try:
+        levels = [_Level("", os.fstat(current), [path.name])]
+        while levels[-1].entries or len(levels) > 1:
+            emptied = None if levels[-1].entries else levels.pop()
+            if emptied is not None:
+                current, previous = os.open("..", OPEN, dir_fd=current), current
+                os.close(previous)
+                if not os.path.samestat(os.fstat(current), levels[-1].identity):
+                    raise OSError(errno.EBUSY, f'"{emptied.name}" was moved while it was being removed')
+            try:
+                if emptied is not None:
+                    os.rmdir(emptied.name, dir_fd=current)
+                elif entered := _unlink_or_enter(current, levels[-1].entries.pop()):
+                    previous, (current, level) = current, entered
+                    os.close(previous)
+                    levels.append(level)
+            except OSError as failure:
+                error = error or (None if failure.errno == errno.ENOENT else failure)
+    finally:
+        os.close(current)
+    if error is not None:
+        raise error
+
+
+def _unlink_or_enter(parent: int, name: str) -> tuple[int, _Level] | None:
+    """Unlink an entry or, if it is a directory, open and list it."""
+    mode = os.lstat(name, dir_fd=parent).st_mode
+    if not stat.S_ISDIR(mode):
+        os.unlink(name, dir_fd=parent)
+        return None
+    if mode & stat.S_IRWXU != stat.S_IRWXU:  # some programs leave read-only directories, such as Go's module cache
+        with suppress(PermissionError):
+            os.chmod(name, stat.S_IRWXU, dir_fd=parent)
+    handle = os.open(name, OPEN, dir_fd=parent)
+    try:  # looking up "." needs the same permission as returning through ".."
+        return handle, _Level(name, os.stat(".", dir_fd=handle), os.listdir(handle))  # noqa: PTH208
+    except OSError:
+        os.close(handle)
+        raise

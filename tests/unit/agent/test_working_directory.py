@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -63,3 +64,31 @@ def test_removing_a_directory_does_not_follow_symlinks(tmp_path: Path):
     (tmp_path / "jobs" / NAME / "link").symlink_to(tmp_path / "kept")
     directories.remove_tree(tmp_path / "jobs" / NAME)
     assert (list((tmp_path / "jobs").iterdir()), (tmp_path / "kept" / "file").exists()) == ([], True)
+
+
+def test_a_tree_deeper_than_the_recursion_and_path_limits_is_removed(tmp_path: Path):
+    handle = directories.open_directory(tmp_path, NAME, "deep/" * 1500)
+    os.close(os.open("file", os.O_CREAT, dir_fd=handle))
+    os.fchmod(handle, 0)
+    os.close(handle)
+    (tmp_path / NAME / "sibling").mkdir()
+    directories.remove_tree(tmp_path / NAME)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_removal_continues_past_a_file_that_cannot_be_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    unlink = os.unlink
+
+    def refuse_one(name: str, **options: int) -> None:
+        if name == "foreign":
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+        unlink(name, **options)
+
+    for path in ("a/own", "b/foreign", "b/own", "c/own"):
+        (tmp_path / NAME / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / NAME / path).touch()
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "unlink", refuse_one)
+        with pytest.raises(PermissionError):
+            directories.remove_tree(tmp_path / NAME)
+    assert sorted(path.name for path in (tmp_path / NAME).rglob("*")) == ["b", "foreign"]
