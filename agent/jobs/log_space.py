@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -37,7 +38,7 @@ async def watch(root: Path, space: int, alive: Callable[[], frozenset[str]]) -> 
 
 
 def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
-    """Remove the logs of jobs deleted over a day ago, then the oldest logs if over `space` bytes or low on disk."""
+    """Remove the logs of jobs deleted over a day ago, then old output if over `space` bytes or low on disk."""
     if not root.is_dir():
         return
     directories = sorted(root.iterdir())
@@ -56,12 +57,26 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
 
 
 def select_for_removal(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
-    """Select files to remove to free `excess` bytes: those of exited instances first, and oldest first."""
+    """Select files to remove to free `excess` bytes, each from the job whose log is the largest at that point.
+
+    A log that is within an equal share of the remaining space is left alone, even if the larger ones cannot shrink any
+    further. Within a log, the files of exited instances go first, and the oldest first.
+    """
     jobs = [list(group) for _, group in groupby(files, key=lambda file: file.directory)]
+    share = (sum(file.bytes for file in files) - excess) / max(len(jobs), 1)
+    largest = [(-sum(file.bytes for file in job), index, _list_removable(job, alive)) for index, job in enumerate(jobs)]
+    heapq.heapify(largest)
+    while excess > 0 and largest:
+        negated_bytes, index, removable = heapq.heappop(largest)
+        if removable and -negated_bytes > share:
+            file = removable.pop()
+            excess -= file.bytes
+            heapq.heappush(largest, (negated_bytes + file.bytes, index, removable))
+            yield file
+
+
+def _list_removable(files: list[LogFile], alive: frozenset[str]) -> list[LogFile]:
+    """Return the files that may be removed from one job's log, in reverse order of removal."""
     being_written = set({file.instance: file for file in files if file.instance in alive}.values())
-    removable = [file for job in jobs for file in job[:-MIN_RETAINED_FILES] if file not in being_written]
-    for file in sorted(removable, key=lambda file: (file.instance in alive, file.changed)):
-        if excess <= 0:
-            return
-        excess -= file.bytes
-        yield file
+    removable = (file for file in files[:-MIN_RETAINED_FILES] if file not in being_written)
+    return sorted(removable, key=lambda file: (file.instance in alive, file.changed, file.number), reverse=True)

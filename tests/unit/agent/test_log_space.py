@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 
 from rmctl.agent.jobs import log_space, logs
@@ -19,21 +20,26 @@ def removed(files: list[LogFile], excess: int, alive: frozenset[str] = frozenset
     return [(str(file.directory), file.number) for file in log_space.select_for_removal(files, excess, alive)]
 
 
-def test_the_oldest_files_are_removed_until_enough_space_is_free():
-    files = [*(a_file("a", n, changed=10.0 + n) for n in range(1, 5)), *(a_file("b", n) for n in range(1, 5))]
-    assert removed(files, 15) == [("b", 1), ("b", 2)]
+def test_the_largest_log_loses_its_oldest_files_until_enough_space_is_free():
+    files = [*(a_file("a", n, changed=10.0 + n) for n in range(1, 7)), *(a_file("b", n) for n in range(1, 5))]
+    assert removed(files, 15) == [("a", 1), ("a", 2)]
+    assert removed(files, 40) == [("a", 1), ("a", 2), ("a", 3), ("b", 1)]
     assert removed(files, 0) == []
+
+
+def test_a_small_log_is_retained_even_if_a_large_one_cannot_shrink_enough():
+    results = [a_file("results", n) for n in range(1, 7)]
+    noise = [replace(a_file("noise", n, instance="runs", changed=99.0 + n), bytes=8000) for n in range(1, 6)]
+    assert removed([*results, *noise], 30_000, frozenset({"runs"})) == [("noise", 1), ("noise", 2), ("noise", 3)]
 
 
 def test_a_jobs_two_newest_files_are_always_retained():
     assert removed([a_file("a", n) for n in range(1, 5)], 1000) == [("a", 1), ("a", 2)]
 
 
-def test_logs_of_running_instances_are_removed_last():
-    files = [a_file("a", n, instance="runs") for n in range(1, 4)] + [
-        a_file("b", n, changed=99.0 + n) for n in range(1, 4)
-    ]
-    assert removed(files, 20, frozenset({"runs"})) == [("b", 1), ("a", 1)]
+def test_a_jobs_files_from_running_instances_are_removed_last():
+    files = [a_file("a", n, instance="runs" if n % 2 else "old") for n in range(1, 6)]
+    assert removed(files, 20, frozenset({"runs"})) == [("a", 2), ("a", 1)]
 
 
 def test_a_deleted_jobs_logs_are_retained_for_a_day(tmp_path: Path):
