@@ -281,7 +281,8 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
 
 def _gap_warning(count: int) -> str:
     amount = f"{format_bytes(count)} of" if count else "some"
-    return f"{amount} output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
+    remedy = "to retain more, raise the job's log.keepMiB or the agent's --log-space, which all jobs on a node share"
+    return f"{amount} output is missing here because the node discarded it; {remedy}"
 
 
 def _write_log(text: str) -> None:

@@ -9,7 +9,8 @@ LOG = "GET jobs/hello.primary.web/log"
 
 
 def missing(amount: str) -> str:
-    why = "because the node discarded it; raise the job's log.keepMiB to retain more"
+    remedy = "raise the job's log.keepMiB or the agent's --log-space, which all jobs on a node share"
+    why = f"because the node discarded it; to retain more, {remedy}"
     return f"rmctl: warning: {amount} output is missing here {why}\n"
 
 
