@@ -54,6 +54,10 @@ class Reader:
     def has_secret(self, project: str, name: str, key: str) -> bool:
         return secrets.contains(self._tx, project, name, key)
 
+    def secret_digest(self, project: str, name: str, key: str) -> str | None:
+        """Return a keyed digest that changes with the secret's value, or None if the key does not exist."""
+        return secrets.find_digest(self._tx, project, name, key)
+
 
 def _only(kind: type[R], candidates: Iterable[object]) -> list[R]:
     return [resource for resource in candidates if isinstance(resource, kind)]

@@ -14,7 +14,9 @@ from rmctl.controllers.scheduling.backlog import Backlog, Entry
 from rmctl.controllers.scheduling.placement_requests import estimated_end, request_for, reservation_request
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView, NodeView, Request
-from rmctl.placement.filters import may_host_with_devices
+from rmctl.placement.amounts import NOTHING
+from rmctl.placement.devices.topology import WHOLE
+from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.reservations import reserved_shares
 from rmctl.placement.usage import Demand, demand_of
 from rmctl.resources.kinds.job import Job
@@ -70,14 +72,20 @@ def yielding_slots(backlog: Backlog, job: Job, slots: Sequence[Allocation], now:
     view, turn, until = backlog.view, backlog.turn(job, now), estimated_end(job.spec, now)
     rivals = _find_rivals(backlog, job, {slot.node for slot in slots}, now)
     has_limits = turn is not None and bool(turn.limits)
-    yielding: list[str] = []
+    request, yielding = _request_of(job, view, now), list[str]()
     for slot in slots:
         node = view.node(slot.node)
-        if node is None or _is_unschedulable(job, slot, node, view, now) or _is_promised(slot, node, turn, now, until):
+        if node is None or _is_rejected(request, slot, node, view) or _is_promised(slot, node, turn, now, until):
             yielding.append(slot.id)
-        elif slot.inside is None and (rivals or has_limits):
+            continue
+        is_overbooked = not node.timed and min(node.free) < 0
+        if slot.inside is None and (rivals or has_limits or is_overbooked):
             with view.without([*yielding, slot.id]):
-                if _is_over_limit(job, turn, view, now) or _would_start_rival(backlog, job, rivals, slot.node, now):
+                if (
+                    (is_overbooked and not may_host(request, view.node(slot.node) or node))
+                    or (has_limits and _exceeds_limit(request, turn, view))
+                    or _would_start_rival(backlog, job, rivals, slot.node, now)
+                ):
                     yielding.append(slot.id)
     return frozenset(yielding)
 
@@ -93,13 +101,21 @@ def _find_rivals(backlog: Backlog, job: Job, nodes: set[str], now: float) -> lis
     return rivals
 
 
-def _is_unschedulable(job: Job, slot: Allocation, node: NodeView, view: FleetView, now: float) -> bool:
-    """Return True if the node would reject this slot now. A slot in a reservation tolerates what its holder does."""
-    if node.no_schedule and slot.inside is not None:
-        shares = reserved_shares(_request_of(job, view, now), view)
-        parts = {part.name: part for part, inside in shares if inside.reservation == slot.inside}
-        node = parts.get(node.name, node)
-    return bool(node.no_schedule)
+def _is_rejected(request: Request, slot: Allocation, node: NodeView, view: FleetView) -> bool:
+    """Return True if a new job would not get this slot's node and devices now, even if they were free.
+
+    A slot in a reservation tolerates what its holder does.
+    """
+    no_schedule = node.no_schedule
+    if no_schedule and slot.inside is not None:
+        parts = (part for part, inside in reserved_shares(request, view) if inside.reservation == slot.inside)
+        no_schedule = next((part.no_schedule for part in parts if part.name == node.name), no_schedule)
+    booked = {booking.device for booking in slot.devices}
+    free = tuple(WHOLE if device in booked else 0 for device in (() if node.board is None else node.board.ids))
+    vacant = node.like(
+        no_schedule=no_schedule, used=NOTHING, free_units=free, owners=frozenset(), timed=False, ending=False
+    )
+    return not may_host_with_devices(request, vacant)
 
 
 def _is_promised(slot: Allocation, node: NodeView, turn: Turn | None, now: float, until: float | None) -> bool:
@@ -115,10 +131,6 @@ def _is_promised(slot: Allocation, node: NodeView, turn: Turn | None, now: float
     starts = (claim.start for claim in node.claims.values() if claim.start is not None)
     ended_at = math.inf if slot.ends_at is None else slot.ends_at
     return until is not None and any((now < start or ended_at <= start) and start < until for start in starts)
-
-
-def _is_over_limit(job: Job, turn: Turn | None, view: FleetView, now: float) -> bool:
-    return turn is not None and bool(turn.limits) and _exceeds_limit(_request_of(job, view, now), turn, view)
 
 
 def _would_start_rival(backlog: Backlog, job: Job, rivals: Sequence[_Rival], node: str, now: float) -> bool:

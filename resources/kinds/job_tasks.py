@@ -33,6 +33,9 @@ class Tasks(Frozen):
     """The index of the first task. Immutable."""
     retries: Annotated[Int, Field(ge=0, le=MAX_RETRIES)] | None = None
     """How many times a failed task is retried. Defaults to 2, or to 0 with `onRuntimeFailure: drop`."""
+    max_failures: Annotated[Int, Field(ge=1, le=MAX_TASKS)] | None = None
+    """Once this many tasks have failed with no retries left, no more are assigned, and the job fails. By default, every
+    task runs."""
 
     @model_validator(mode="after")
     def _rules(self) -> Tasks:

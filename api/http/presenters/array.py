@@ -31,8 +31,9 @@ class ArrayPresenter(JobPresenter):
 
     def detail(self) -> str:
         is_plain = self.ready.reason in ACTIVE_REASONS and not self._has_unresponsive_node
-        verdict = self.resource.status.verdict
-        is_plain = is_plain or (verdict is not None and verdict.reason == "TasksFailed")
+        verdict, progress = self.resource.status.verdict, self.resource.status.tasks
+        if verdict is not None and verdict.reason == "TasksFailed" and progress is not None:
+            return joined(self._totals, "stopped by maxFailures" if progress.pending else "", separator="; ")
         state = "" if is_plain and self._totals else super().detail()
         return joined(self._totals, state, separator="; ")
 
@@ -52,6 +53,8 @@ class ArrayPresenter(JobPresenter):
         waiting = "waiting for capacity for more" if progress and progress.slots and progress.needs_slots else ""
         yield Fact("Slots", joined(str(progress.slots if progress else 0), limit, waiting), wide=True)
         yield Fact("Retries", f"{retry_limit(spec)} per task")
+        if spec.tasks.max_failures is not None:
+            yield Fact("Stops after", counted(spec.tasks.max_failures, "failed task"))
 
     def details(self, tx: Tx) -> Iterable[Section]:
         yield from super().details(tx)

@@ -85,7 +85,7 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
     if not idle:
         return
     active = sum(slot.state in ("placed", "open") for slot in array.slots.values())
-    fair_share = math.ceil(array.pending / active)
+    fair_share, max_size = math.ceil(array.pending / active), _max_batch_size(array)
     prolonged = []
     for slot in (slot for slot in idle if view.node(slot.node).connected):
         if (
@@ -97,7 +97,7 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
             active -= 1
             closing = slot._replace(state="closing", batch=slot.batch + 1)
             array.send(closing, SlotCommand(slot.instance, TaskBatch(closing.batch, last=True)))
-        elif taken := dispenser.take(slot, _batch_size(slot, fair_share)):
+        elif taken := dispenser.take(slot, min(_batch_size(slot, fair_share), max_size)):
             array.send(taken[0], SlotCommand(slot.instance, taken[1]))
             prolonged += _prolonged(array, slot)
     array.builder = array.builder.adding(ledger_changes=prolonged)
@@ -105,6 +105,13 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
 
 def _must_close(array: ArrayState, slot: Slot) -> bool:
     return not array.may_assign or slot.version != array.version or slot.instance in array.view.yielding
+
+
+def _max_batch_size(array: ArrayState) -> int:
+    """Failing tasks are often fast, so a full batch of them would run far past `maxFailures`."""
+    limit, counts = array.tasks.max_failures, array.ledger.counts
+    is_failing = counts.failed or any(row.failures for row in array.view.requeued)
+    return max(limit - counts.failed, 1) if limit is not None and is_failing else MAX_BATCH_TASKS
 
 
 def _batch_size(slot: Slot, fair_share: int) -> int:
@@ -130,7 +137,7 @@ def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
     """Start each placed slot whose node is ready, with a single task until the duration of tasks is known."""
     placed = [slot for slot in array.slots.values() if slot.state == "placed"]
     builder, spec = array.builder, array.job.spec
-    if not placed or not array.may_assign or addresses.describe_missing(builder):
+    if not (placed and array.may_assign) or array.has_too_many_failures or addresses.describe_missing(builder):
         return
     if spec.start_date_time is not None and builder.now < spec.start_date_time:
         array.builder = builder.requeue_at(spec.start_date_time)

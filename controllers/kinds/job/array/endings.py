@@ -92,7 +92,8 @@ def settle_effects(array: ArrayState) -> None:
 
 
 def _is_unwanted(array: ArrayState, slot: Slot) -> bool:
-    is_current = slot.state == "open" and slot.version == array.version
+    """A new secret value does not cancel a start, because the slot may already be running its first task."""
+    is_current = slot.state == "open" and slot.version.startswith(array.spec_version)
     return not (is_current and array.may_assign) or is_draining_node(array.builder, slot.node)
 
 

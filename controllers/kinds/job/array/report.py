@@ -40,7 +40,7 @@ def report(array: ArrayState) -> None:
         completed=counts.completed,
         failed=counts.failed,
         running=counts.running,
-        pending=array.pending,
+        pending=counts.pending(array.tasks.size),
         slots=len(array.slots),
         nodes=tuple(sorted({slot.node for slot in array.slots.values()})),
         needs_slots=array.needs_slots and builder.status.verdict is None,
@@ -90,7 +90,10 @@ def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
 def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     failed, tasks, stored = array.ledger.counts.failed, counted(array.tasks.size, "task"), array.job.status
     if failed:
-        verdict = Verdict(reason="TasksFailed", message=f"{failed} of {tasks} failed")
+        message = f"{failed} of {tasks} failed"
+        if left := array.ledger.counts.pending(array.tasks.size):
+            message += f"; {left} left pending because tasks.maxFailures is {array.tasks.max_failures}"
+        verdict = Verdict(reason="TasksFailed", message=message)
         result = mark_failed(array.job, builder.status, verdict)
         builder = changed(builder, status=result.status).adding(events=result.events * (stored.verdict != verdict))
         return decide_if_idle(builder) or builder
@@ -112,7 +115,8 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         note = f"; some are on {silence}" if silence else ""
         if failing := array.progress.failing_nodes:
             note = f" (last retries are avoiding {abridged(failing, 3)}, where tasks have failed){note}"
-        activity = "is running its tasks" if array.job.spec.active else "is finishing its running tasks"
+        is_assigning = array.job.spec.active and not array.has_too_many_failures
+        activity = "is running its tasks" if is_assigning else "is finishing its running tasks"
         ready = condition("Ready", True, "Running", activity + note)
     elif silence:
         ready = condition("Ready", None, "NodeSilent", f"has tasks on {silence}")

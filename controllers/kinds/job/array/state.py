@@ -43,12 +43,23 @@ class ArrayState:
         self.is_explained = False
         """True once the job's conditions say why it has no slot."""
         self._start = effects.start(job, InstanceId(job.uid, 0, 0), "", key=SLOT_KEY).request
-        self.version = fingerprint([self._start, job.spec.restarted_at, job.spec.node, job.spec.exclusive])[:16]
+        self.spec_version = fingerprint([self._start, job.spec.restarted_at, job.spec.node, job.spec.exclusive])[:16]
+        self.version = self.spec_version + (fingerprint(list(view.secret_digests))[:8] if view.secret_digests else "")
+        """Identifies what a slot receives only at its start. A slot with another version gets no more tasks."""
         self._commands: defaultdict[tuple[str, str], list[SlotCommand]] = defaultdict(list)
 
     @property
     def pending(self) -> int:
-        return self.ledger.counts.pending(self.tasks.size)
+        """The number of tasks that are waiting for a slot."""
+        return 0 if self.has_too_many_failures else self.ledger.counts.pending(self.tasks.size)
+
+    @property
+    def has_too_many_failures(self) -> bool:
+        """True if `maxFailures` has been reached, unless those failures are being retried or discarded."""
+        limit = self.tasks.max_failures
+        if limit is None or self.ledger.counts.failed < limit:
+            return False
+        return not (self.is_discarding or is_new(self.job.spec.retried_at, self.progress.retried_at))
 
     @property
     def has_only_last_retries(self) -> bool:

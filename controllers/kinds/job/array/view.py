@@ -45,6 +45,8 @@ class ArrayView:
     """The idle slots that must give up their capacity, by instance ID."""
     allowance: Allowance
     """How many slots the backlog's order and the project's limits let this reconcile add."""
+    secret_digests: Sequence[str | None]
+    """Identifies the current value of each secret that the job uses."""
 
 
 def observe(job: Job, reader: FleetReader) -> ArrayView:
@@ -66,6 +68,7 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
         failed=reader.tasks(job.uid, "failed", MAX_ROWS_PER_RECONCILE) if retries else (),
         yielding=reader.yielding_slots(job, list(filter(None, refillable))) if refillable else frozenset(),
         allowance=reader.slot_allowance(job, max_new_slots) if max_new_slots > 0 else Allowance(0),
+        secret_digests=[reader.secret_digest(job.project, key.secret, key.key) for _, key in job.spec.secret_keys()],
     )
 
 
