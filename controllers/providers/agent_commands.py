@@ -45,6 +45,7 @@ PLACEMENT_FIELDS = {
     "single_use",
     "run_to_completion",
     "after",
+    "after_uids",
     "address_in_use",
     "images",
     "node",

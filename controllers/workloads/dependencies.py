@@ -60,6 +60,8 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
     if bundle is None or bundle.deleting:
         ref = Ref("bundle", key.bundle, job.project)
         return Dependency(name, goal, "missing", ref, f'bundle "{key.bundle}" does not exist')
+    if job.spec.after_uids.get(key.bundle, bundle.uid) != bundle.uid:
+        return Dependency(name, goal, "missing", bundle.ref, f"it was deleted, and {bundle.ref} is now another bundle")
     entry = next((entry for entry in bundle.spec.jobs if entry.job_name == key.entry), None)
     if entry is None:
         return Dependency(name, goal, "missing", bundle.ref, f'{bundle.ref} has no job "{key.entry}"')

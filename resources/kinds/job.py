@@ -104,6 +104,8 @@ class JobSpec(Work, Spec):
     """The number of jobs in the job's gang. Unset unless the entry sets `gang`."""
     after: After = Field(default_factory=dict)
     """The entry's `after`."""
+    after_uids: dict[Text, Text] = Field(default_factory=dict)
+    """The entry's `afterUids`."""
     address_in_use: Bool = False
     """Set for a job with `after` if another job in its bundle refers to its address."""
     tasks: Tasks | None = None

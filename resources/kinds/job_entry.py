@@ -644,6 +644,9 @@ class JobEntry(GivenWork):
     after: After = Field(default_factory=dict)
     """The entries that the job waits for, as JOB in the same replica or as BUNDLE/JOB. Each maps to `ready`,
     `completed`, or `ended` (completed or failed). Only the first start of each version waits."""
+    after_uids: dict[Text, Text] = Field(default_factory=dict)
+    """The UIDs of bundles that `after` names, by bundle name. Another bundle with such a name does not satisfy the
+    dependency. Set by `rmctl run --after`."""
     start_date_time: Text | None = None
     """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
     schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None

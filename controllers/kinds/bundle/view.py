@@ -74,6 +74,7 @@ def _is_awaited(bundle: Bundle, reader: FleetReader) -> bool:
     dependents = (
         () if bundle.spec.delete_after_seconds is None else list_dependents(reader, bundle.project, bundle.name)
     )
+    dependents = [job for job in dependents if job.spec.after_uids.get(bundle.name, bundle.uid) == bundle.uid]
     return any(job.spec.bundle != bundle.name and awaits_dependencies(job) for job in dependents)
 
 
