@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,11 +17,13 @@ from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.uploads import Sent, upload_missing
 from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
 from rmctl.cli.client.watching import Deadline, Topic, watch
-from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, UsageError
 from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.cli.manifests.one_off import GANG_PORTS, JOB_NAME, OneOff, Resolved, bundle_of
+from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status
-from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.commands import quoted
+from rmctl.resources.names import ROLES, JobKey, Ref
 from rmctl.resources.records.blobs import ROOT
 
 if TYPE_CHECKING:
@@ -29,16 +31,20 @@ if TYPE_CHECKING:
 
 FINISHED = ("completed", "dropped")
 GOALS = ("completed", "ended", "ready")
+PLAN_TIMEOUT_SECONDS = 3.0
 
 
-def submit(session: Session, run: OneOff, report: Callable[[Sent], None]) -> Target:
-    """Upload the command's directory, if it has one, and create its bundle. Raises CliError."""
+def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_attached: bool = False) -> Target:
+    """Upload the command's directory, if it has one, and create its bundle. Raises CliError.
+
+    Warns if the command cannot be scheduled, unless the caller `is_attached` and is about to see that for itself.
+    """
     bundle = target_named(BUNDLE, run.name or f"run-{secrets.token_hex(4)}")
     pool = run.pool or (_pool_of(session, run.node) if run.node else _only_pool(session))
-    after = dict(entry for word in run.after for entry in _dependencies(session, word))
+    after, uids = _resolve_dependencies(session, run.after)
     archive = _pack(run.send) if run.send else None
     digest = "" if archive is None else archive.digest
-    document = bundle_of(run, Resolved(bundle.name, pool, secrets.choice(GANG_PORTS), digest, after))
+    document = bundle_of(run, Resolved(bundle.name, pool, secrets.choice(GANG_PORTS), digest, after, uids))
 
     def post(**query: str) -> None:
         try:
@@ -47,6 +53,11 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None]) -> Tar
             if error.reason == "AlreadyExists":
                 hint = f"choose another name, or delete it and its output: rmctl delete {bundle}"
                 error.hint = session.scope_commands(hint)
+            elif any(cause.field == "spec.jobs[0].afterUids" for cause in error.causes):
+                warn("the server is too old to tie --after to one bundle, so a new bundle with that name also counts")
+                del spec(document)["jobs"][0]["afterUids"]
+                post(**query)
+                return
             raise
 
     if archive is not None:
@@ -54,7 +65,20 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None]) -> Tar
         for sent in upload_missing(session.client, [(session.project, blob)], lambda: post(dryRun="All")):
             report(sent)
     post()
+    if after or not is_attached:
+        _warn_if_unschedulable(session, bundle, document)
     return bundle
+
+
+def _warn_if_unschedulable(session: Session, bundle: Target, document: Document) -> None:
+    """The command has been submitted, so a busy or older server that returns no plan is not an error."""
+    body = {"documents": [document], "project": session.project}
+    session.client.close()  # a connection keeps the timeout that it was opened with
+    with suppress(CliError), closing(session.client):
+        plan = session.client.send("POST", paths.PLAN, body, timeout_seconds=PLAN_TIMEOUT_SECONDS)
+        for job in plan.get("admission", {}).get("unplaceable", [])[:1]:
+            reason, why = job["reason"].rstrip("."), quoted("why", Ref(BUNDLE.name, bundle.name, session.project))
+            warn(session.scope_message(f"{bundle} cannot be scheduled now: {reason}. It will wait; see {why}"))
 
 
 def _only_pool(session: Session) -> str:
@@ -66,17 +90,21 @@ def _pool_of(session: Session, node: str) -> str:
     return str(spec(fetch(session, target_named(NODE, node)))["pool"])
 
 
-def _dependencies(session: Session, word: str) -> list[tuple[str, str]]:
-    """Expand BUNDLE[/JOB][:GOAL] to entries of `after`. The bundle may be written as `--detach` prints it."""
-    reference, separator, goal = word.partition(":")
-    if separator and goal not in GOALS:
-        raise UsageError(f'after "{word}": "{goal}" is not one of {", ".join(GOALS)}')
-    bundle, _, job = reference.removeprefix(f"{BUNDLE.name}/").partition("/")
-    entries = spec(fetch(session, target_named(BUNDLE, bundle)))["jobs"]
-    names = [entry["jobName"] for entry in entries]
-    if job and job not in names:
-        raise UsageError(f'after "{word}": bundle/{bundle} has no job "{job}"', hint=f"jobs: {', '.join(names)}")
-    return [(f"{bundle}/{entry}", goal or GOALS[0]) for entry in ([job] if job else names)]
+def _resolve_dependencies(session: Session, words: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Expand each BUNDLE[/JOB][:GOAL] to `after` and `afterUids`. A bundle may be written as `--detach` prints it."""
+    after, uids = dict[str, str](), dict[str, str]()
+    for word in words:
+        reference, separator, goal = word.partition(":")
+        if separator and goal not in GOALS:
+            raise UsageError(f'after "{word}": "{goal}" is not one of {", ".join(GOALS)}')
+        bundle, _, job = reference.removeprefix(f"{BUNDLE.name}/").partition("/")
+        document = fetch(session, target_named(BUNDLE, bundle))
+        names = [entry["jobName"] for entry in spec(document)["jobs"]]
+        if job and job not in names:
+            raise UsageError(f'after "{word}": bundle/{bundle} has no job "{job}"', hint=f"jobs: {', '.join(names)}")
+        after |= {f"{bundle}/{entry}": goal or GOALS[0] for entry in ([job] if job else names)}
+        uids[bundle] = metadata(document)["uid"]
+    return after, uids
 
 
 def _pack(directory: str) -> Archive:

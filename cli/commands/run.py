@@ -73,6 +73,9 @@ def run(
     retries: Annotated[
         int | None, typer.Option(metavar="N", min=0, help="how many times to retry a failed task [default: 0]")
     ] = None,
+    max_failures: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="number of failed tasks at which an array stops early")
+    ] = None,
     nodes: Annotated[
         int | None, typer.Option(metavar="N", min=1, help="run as a gang, with one rank on each of N nodes")
     ] = None,
@@ -128,13 +131,17 @@ def run(
         priority=priority,
         after=after or (),
         nodes=nodes,
-        array=parse_array(array, param or (), retries),
+        array=parse_array(array, param or (), retries, max_failures),
     )
     if one_off.array is not None and nodes is not None:
         raise UsageError("--nodes cannot be combined with --array or --param")
-    bundle = submit(session, one_off, lambda sent: print_info(str(sent)))
+    bundle = submit(session, one_off, lambda sent: print_info(str(sent)), is_attached=not detach)
     if detach:
         out(str(bundle))
+    if (detach or one_off.array is not None) and not keep:  # its output is not printed here
+        retention = format_duration(one_off.retention_seconds)
+        print_info(f"{bundle} will be deleted with its output and files {retention} after it ends; --keep changes this")
+    if detach:
         print_info(session.scope_commands(f"Next: {_next_step(one_off, bundle)}"))
         return 0
     try:
@@ -260,7 +267,8 @@ def _check_output(output: OutputPrinter, code: int) -> int:
         part = "beginning" if output.tail_only else "end"
         problem = f"the {part} of the command's output was lost: {output.missing or 'the node'} did not return it"
     if code == 0:
-        raise CliError(problem, hint="redirect the output to a file, or reduce it with gzip")
+        space = ", or raise the agent's --log-space" if output.lost else ""
+        raise CliError(problem, hint=f"redirect the output to a file, or reduce it with gzip{space}")
     warn(problem)
     return code
 

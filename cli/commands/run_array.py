@@ -30,8 +30,10 @@ BAR_WIDTH = 24
 MAX_LISTED_FAILURES = 5
 
 
-def parse_array(indexes: str, assignments: Sequence[str], retries: int | None) -> Array | None:
-    """Parse `--array`, `--param` and `--retries`. Returns None for a single command. Raises UsageError."""
+def parse_array(
+    indexes: str, assignments: Sequence[str], retries: int | None, max_failures: int | None
+) -> Array | None:
+    """Parse the options of an array. Returns None for a single command. Raises UsageError."""
     match = ARRAY.fullmatch(indexes)
     if match is None or (indexes and not match[1] and not assignments):
         raise UsageError(f'--array "{indexes}": expected FIRST-LAST or FIRST-LAST%N, such as 1-500%16', hint=ARRAY_HINT)
@@ -50,9 +52,12 @@ def parse_array(indexes: str, assignments: Sequence[str], retries: int | None) -
         tasks = {"matrix": _parse_matrix(assignments)}
     elif retries is not None:
         raise UsageError("--retries requires --array or --param", hint="to retry a single command, add --array 0-0")
+    elif max_failures is not None:
+        raise UsageError("--max-failures requires --array or --param")
     else:
         return None
-    return Array(tasks if retries is None else {**tasks, "retries": retries}, concurrency)
+    policy = {"retries": retries, "maxFailures": max_failures}
+    return Array(tasks | {field: value for field, value in policy.items() if value is not None}, concurrency)
 
 
 def _parse_matrix(assignments: Sequence[str]) -> dict[str, list[str]]:
@@ -86,14 +91,17 @@ def follow_array(session: Session, bundle: Target) -> int:
     if status(job).get("phase") == "completed":
         print_info(session.scope_commands(f"Next: rmctl tasks {bundle.name}, or rmctl logs {bundle.name} --task INDEX"))
         return 0
-    if not counts.get("failed") or counts.get("pending"):
+    verdict = status(job).get("verdict") or {}
+    is_stopped_early = bool(counts.get("pending")) and verdict.get("reason") == "TasksFailed"
+    if not counts.get("failed") or (counts.get("pending") and not is_stopped_early):
         raise Stalled(f"{bundle} {ready(job).message}", hint=f"rmctl why {bundle}")
     for task in islice(list_tasks(session, bundle, "failed"), MAX_LISTED_FAILURES):
         label = f"task {task['index']} {describe_parameters(task.get('parameters') or {})}"
         print_info(f"{label.rstrip()}: {describe_result(task)}")
     retry = f"to retry them with the same command and files: rmctl restart {bundle} --failed"
     hint = f"rmctl logs {bundle.name} --failed; {retry}"
-    raise CliError(f"{counts['failed']} of {counts['total']} tasks failed", hint=session.scope_commands(hint))
+    problem = verdict["message"] if is_stopped_early else f"{counts['failed']} of {counts['total']} tasks failed"
+    raise CliError(problem, hint=session.scope_commands(hint))
 
 
 def stop_if_it_has_results(session: Session, bundle: Target) -> bool:

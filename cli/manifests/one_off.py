@@ -63,7 +63,13 @@ class OneOff(NamedTuple):
     @property
     def is_batch(self) -> bool:
         options = (self.time_limit_seconds, self.priority, self.nodes, self.array)
-        return bool(self.send or self.after) or any(option is not None for option in options)
+        return bool(self.send or self.after or self.gpus) or any(option is not None for option in options)
+
+    @property
+    def retention_seconds(self) -> float:
+        """How long after its end the command is deleted, with its output and files."""
+        default = BATCH_KEEP_SECONDS if self.is_batch else KEEP_SECONDS
+        return default if self.keep_seconds is None else self.keep_seconds
 
 
 class Resolved(NamedTuple):
@@ -74,13 +80,13 @@ class Resolved(NamedTuple):
     port: int
     blob: str
     after: Mapping[str, str]
+    after_uids: Mapping[str, str]
 
 
 def bundle_of(run: OneOff, resolved: Resolved) -> Document:
-    default_keep = BATCH_KEEP_SECONDS if run.is_batch else KEEP_SECONDS
     spec = {
         "pool": resolved.pool,
-        "deleteAfterSeconds": default_keep if run.keep_seconds is None else run.keep_seconds,
+        "deleteAfterSeconds": run.retention_seconds,
         **({"priority": run.priority} if run.priority else {}),
         "jobs": [_entry(run, resolved)],
     }
@@ -105,6 +111,7 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
         "workingDir": JOB_DIRECTORY if resolved.blob and run.image else None,
         "timeLimitSeconds": run.time_limit_seconds,
         "after": dict(resolved.after) or None,
+        "afterUids": dict(resolved.after_uids) or None,
         **({} if run.nodes is None else {"gang": True, "count": run.nodes, "separateFrom": [JOB_NAME]}),
         **({} if run.array is None else {"tasks": run.array.tasks, "count": run.array.concurrency}),
     }

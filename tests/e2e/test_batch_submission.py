@@ -179,3 +179,11 @@ def test_the_python_client_returns_failures_as_values(fleet: Fleet, source: Path
         slow.wait()
     with pytest.raises(TypeError, match="unknown option 'gpu'"):
         client.submit(["true"], gpu=1)
+
+
+def test_a_detached_command_that_cannot_be_scheduled_is_submitted_with_a_warning(fleet: Fleet) -> None:
+    result = fleet.rmctl("run", "--project=lab", "--detach", "--name=huge", "--gpus=8", "--", "true")
+    warning = result.err.splitlines()[0]
+    assert (result.code, result.out) == (0, "bundle/huge\n")
+    assert warning.startswith("rmctl: warning: bundle/huge cannot be scheduled now: ")
+    assert warning.endswith("8 needed. It will wait; see `rmctl -n lab why bundle/huge`")

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.controllers.kinds.job.after import is_bound
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import display_ref, job_display_name
+from rmctl.resources.names import bundle_of, display_ref, job_display_name
 from rmctl.store.db.transaction import Tx
 
 
@@ -72,7 +74,8 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     if blocking is None:
         return ()
     if blocking.state == "missing":
-        return (f"rmctl edit {job.belongs_to}   # or create {blocking.name}",)
+        remedy = f"to remove {blocking.name} from `after`" if is_bound(job, blocking) else f"or create {blocking.name}"
+        return (f"{command('edit', bundle_of(job.ref))}   # {remedy}",)
     return (f"rmctl why {display_ref(blocking.subject.kind, blocking.subject.name)}",)
 
 

@@ -15,6 +15,7 @@ from rmctl.controllers.workloads.dependencies import (
     list_dependents,
     progress_of,
 )
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict
@@ -85,13 +86,23 @@ def wait(builder: DecisionBuilder, node: str | None = None, *, cite: Event | Non
 
 def _find_stall(builder: DecisionBuilder) -> tuple[str, str] | None:
     """Return the Stalled reason and message if a dependency cannot be met without an operator."""
+    job = builder.job
     for other in builder.view.dependencies:
+        if other.state == "missing" and is_bound(job, other):
+            edit = quoted("edit", bundle_of(job.ref))
+            remedy = f"A new job with that name does not count. To start anyway, remove it from `after` with {edit}"
+            return "DependencyBlocked", f"its dependency {other.name} was deleted. {remedy}"
         if other.state == "missing" and other.name in builder.status.dependencies_seen:
             remedy = "Create it again, or remove it from `after`"
             return "DependencyBlocked", f"its dependency {other.name} was deleted. {remedy}"
         if other.is_broken:
             return "DependencyBlocked", f"{_failure(other)}. Run `rmctl why {bundle_of(other.subject)}` for details"
     return None
+
+
+def is_bound(job: Job, dependency: Dependency) -> bool:
+    """Return True if only the bundle that had the dependency's name at submission can satisfy it."""
+    return EntryKey.parse(dependency.name, job.spec.bundle).bundle in job.spec.after_uids
 
 
 def _failure(dependency: Dependency) -> str:

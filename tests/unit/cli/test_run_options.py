@@ -15,6 +15,7 @@ from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Reply, Request, Response
 
 REQUIREMENTS = {"requiredCapacity": 0.5, "requiredMemoryMiB": 0, "onRuntimeFailure": "drop"}
+DATA = {"metadata": {"uid": "u1"}, "spec": {"jobs": [{"jobName": "a"}, {"jobName": "b"}]}}
 
 
 def bundle_of(api: FakeApi, rmctl: Rmctl, *args: str) -> dict[str, Any]:
@@ -36,6 +37,16 @@ def test_the_command_is_optional_with_an_image(api: FakeApi, rmctl: Rmctl) -> No
 def test_gpus_and_cores_become_requirements(api: FakeApi, rmctl: Rmctl) -> None:
     (job,) = bundle_of(api, rmctl, "--pool", "local", "--gpus", "2", "--cores", "4", "--", "train")["jobs"]
     assert job["requirements"] == {**REQUIREMENTS, "requiredCores": 4, "devices": [{"class": "gpu", "count": 2}]}
+
+
+@pytest.mark.parametrize(("options", "retention"), [("--gpus=1", "7d"), ("--cpu=1", "1h"), ("--keep=2h", None)])
+def test_a_detached_command_says_when_it_will_be_deleted(
+    api: FakeApi, rmctl: Rmctl, options: str, retention: str | None
+) -> None:
+    api.on("POST namespaces/default/bundles", Response({}))
+    lines = rmctl("run", "--detach", "--pool=a", "--name=fit", options, "--", "fit").err.splitlines()
+    notice = f"bundle/fit will be deleted with its output and files {retention} after it ends; --keep changes this"
+    assert lines == [*[notice] * bool(retention), "Next: rmctl logs fit -f"]
 
 
 def test_the_pool_is_inferred_from_the_node(api: FakeApi, rmctl: Rmctl) -> None:
@@ -67,18 +78,34 @@ def test_arguments_arrive_as_typed_except_for_addresses(api: FakeApi, rmctl: Rmc
 
 def test_batch_options_become_fields_and_retain_the_output_for_a_week(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("pools", a_pool())
-    api.on("GET namespaces/default/bundles/data", Response({"spec": {"jobs": [{"jobName": "a"}, {"jobName": "b"}]}}))
-    options = "--array 1-500%16 --retries 2 --time 7h --priority -5 --after bundle/data --after data/b:ended"
+    api.on("GET namespaces/default/bundles/data", Response(DATA))
+    options = (
+        "--array 1-500%16 --retries 2 --max-failures 9 --time 7h --priority -5 --after bundle/data --after data/b:ended"
+    )
     spec = bundle_of(api, rmctl, *options.split(), "--", "fit")
     assert (spec["deleteAfterSeconds"], spec["priority"]) == (7 * 86400, -5)
-    assert {field: spec["jobs"][0][field] for field in ("tasks", "count", "timeLimitSeconds", "after")} == {
-        "tasks": {"first": 1, "total": 500, "retries": 2},
+    assert {
+        field: spec["jobs"][0][field] for field in ("tasks", "count", "timeLimitSeconds", "after", "afterUids")
+    } == {
+        "tasks": {"first": 1, "total": 500, "retries": 2, "maxFailures": 9},
         "count": 16,
         "timeLimitSeconds": 7 * 3600,
         "after": {"data/a": "completed", "data/b": "ended"},
+        "afterUids": {"data": "u1"},
     }
     retention = [bundle_of(api, rmctl, *args, "fit")["deleteAfterSeconds"] for args in ((), ("--time=1s", "--keep=1m"))]
     assert retention == [3600, 60]
+
+
+def test_a_dependency_falls_back_to_its_name_on_an_older_server(api: FakeApi, rmctl: Rmctl) -> None:
+    cause = {"reason": "FieldValueUnknown", "field": "spec.jobs[0].afterUids", "message": "unknown field"}
+    rejection = {"kind": "Status", "code": 422, "reason": "Invalid", "message": "", "details": {"causes": [cause]}}
+    api.on("GET namespaces/default/bundles/data", Response(DATA))
+    api.on("POST namespaces/default/bundles", Response(rejection, code=422), Response({}))
+    result = rmctl("run", "--detach", "--pool=a", "--after=data", "--", "fit")
+    jobs = [request.body["spec"]["jobs"][0] for request in api.sent("POST", "namespaces/default/bundles")]
+    assert (result.code, ["afterUids" in job for job in jobs]) == (0, [True, False])
+    assert result.err.startswith("rmctl: warning: the server is too old to tie --after to one bundle")
 
 
 def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmctl) -> None:
@@ -102,6 +129,7 @@ def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmct
         ("--array 1-2 --param a=1", "--array 1-2 cannot be combined with --param, which defines the tasks"),
         ("--param lr", '--param "lr": must be NAME=VALUE,VALUE,…'),
         ("--param a=1 --param a=2", '--param "a=2": a is already set; separate its values with commas'),
+        ("--max-failures 1", "--max-failures requires --array or --param"),
         ("--retries 1", "--retries requires --array or --param"),
         ("--nodes 2 --array 1-2", "--nodes cannot be combined with --array or --param"),
         ("--nodes 2 --node a", "--node cannot be combined with --nodes 2, which uses a separate node for each rank"),

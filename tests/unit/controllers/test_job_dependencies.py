@@ -185,6 +185,22 @@ def test_a_job_stalls_while_a_dependency_is_deleted(fleet: ElasticFleet, replace
     assert (fleet.condition(B)[1], fleet.condition(B, "Stalled")) == ("is waiting for q/a to end", None)
 
 
+@pytest.mark.parametrize("goal", ["completed", "ended"])
+def test_a_dependency_with_a_uid_is_not_met_by_another_bundle_of_that_name(fleet: ElasticFleet, goal: str) -> None:
+    fleet.apply("bundle/q", a_bundle(step("a")))
+    fleet.apply("bundle/p", a_bundle(step("b", after={"q/a": goal}, afterUids={"q": fleet.get("bundle/q").uid})))
+    assert fleet.condition(B, "Stalled") is None
+    fleet.delete("bundle/q")
+    fleet.apply("bundle/q", a_bundle(step("a"), deleteAfterSeconds=1))
+    fleet.exit("job/q/primary/a", 0)
+    reason, message = fleet.condition(B, "Stalled")
+    assert (started(fleet), reason) == (["a", "a"], "DependencyBlocked")
+    assert message.endswith("To start anyway, remove it from `after` with `rmctl edit bundle/p`")
+    assert fleet.get("bundle/q").status.delete_at is not None
+    fleet.apply("bundle/p", a_bundle(step("b", afterUids={"q": "left behind"})))
+    assert started(fleet) == ["a", "a", "b"]
+
+
 def test_a_job_stalls_while_a_broken_bundle_keeps_its_dependency_from_starting(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/q", a_bundle(step("a"), step("large", requirements={"requiredCapacity": 99})))
     fleet.apply("bundle/p", a_bundle(step("b", after={"q/large": "ended"})))
