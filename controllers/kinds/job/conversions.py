@@ -11,10 +11,11 @@ from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refus
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests
-from rmctl.placement import FleetView, NodeView, Placed, Request
+from rmctl.placement import BATCH, FleetView, NodeView, Placed, Request, driver_label
 from rmctl.resources.devices import Booking
-from rmctl.resources.kinds.job import Job, JobStatus, Refusal, TakenFrom
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
 from rmctl.resources.model import updated
+from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
@@ -163,3 +164,11 @@ def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> A
         tenant=None if inside is None else inside.tenant,
         service=spec.node_service,
     )
+
+
+def unpinned_reason(spec: JobSpec, row: Instance, node: NodeView | None) -> str | None:
+    """Return why the instance is not pinned. Agents that predate the `batch` driver neither pin nor give a reason."""
+    is_old_agent = node is not None and node.label(driver_label(BATCH)) is None
+    if spec.requirements.required_cores and is_old_agent and not (row.cpus or row.unpinned_reason):
+        return f"the agent on {row.node} is too old to pin jobs; upgrade it, then restart the job"
+    return row.unpinned_reason
