@@ -16,6 +16,7 @@ from rmctl.controllers.kinds.job import (
     replica_restart,
     shared_node,
 )
+from rmctl.controllers.kinds.job.conversions import unpinned_reason
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.moves import colocation
@@ -192,7 +193,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         instance_key=row.key,
         pid=row.pid,
         cpus=row.cpus,
-        unpinned_reason=row.unpinned_reason,
+        unpinned_reason=unpinned_reason(builder.job.spec, row, node_view),
         ports=row.ports,
         started_at=row.started_at,
         ready_at=row.ready_at,
