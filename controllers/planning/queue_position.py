@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.backlog import Backlog
 from rmctl.controllers.scheduling.queue_messages import describe_held, format_amount
 from rmctl.controllers.scheduling.turn import Turn
-from rmctl.placement import Claim, FleetView, Request
-from rmctl.placement.nomination import jobs_in_the_way
+from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
+from rmctl.placement.explain.suggestions import Suggestion
+from rmctl.placement.filters import may_host_with_devices
+from rmctl.placement.nomination import fits_when_empty, jobs_in_the_way
 from rmctl.placement.request import visible_owner_name
 from rmctl.placement.usage import demand_of
+from rmctl.resources.commands import command
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination
 from rmctl.resources.quantities import format_milli, milli
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.local_times import format_local_time
 
 
@@ -58,6 +64,37 @@ def _describe_start(nomination: Nomination, request: Request, fleet: FleetView, 
 def _format_start(start: float, now: float) -> str:
     """Round up to the minute."""
     return f"{format_local_time(start + 59.999, now, 'UTC')} UTC"
+
+
+def suggest_backfill(
+    reader: FleetReader, job: Job, pool: Pool, request: Request, fleet: FleetView, policy: PoolPolicy
+) -> tuple[Suggestion, ...]:
+    """Suggest `queue.backfill` if the waiting job has been overtaken on a node that could run it."""
+    since = job.status.waiting_since
+    if since is None or job.status.node or job.spec.node_service or (pool.spec.queue and pool.spec.queue.backfill):
+        return ()
+    emptied = (node.with_claims({}) for node in fleet.pool(pool.name) if node.in_use)
+    hosts = {node.name for node in emptied if may_host_with_devices(request, node)}
+    allocations = reader.allocations(pool=pool.name) if hosts else ()
+    smaller = {held.owner for held in allocations if held.node in hosts and _is_smaller(held, request)}
+    is_overtaken = any(_has_overtaken(reader.find(owner), job, since) for owner in smaller)
+    if not (is_overtaken and fits_when_empty([request], fleet, policy)):
+        return ()
+    text = f"{pool.ref} had queue.backfill, which holds freed capacity for it; later, smaller jobs are overtaking it"
+    return (Suggestion(text, command("patch", pool.ref, "--patch", """'{"spec": {"queue": {"backfill": true}}}'""")),)
+
+
+def _is_smaller(held: Allocation, request: Request) -> bool:
+    amounts = Amounts(held.capacity_milli, held.cores, held.memory_mib)
+    has_fewer_devices = len(held.devices) < sum(ask.count for ask in request.devices)
+    return not held.service and (request.exclusive or has_fewer_devices or not amounts.covers(request.amounts))
+
+
+def _has_overtaken(other: object, job: Job, since: float) -> bool:
+    """Return True if the other job arrived later, and does not have a higher priority."""
+    if not isinstance(other, Job) or other.owner == job.owner:
+        return False
+    return other.created_at > since and other.spec.priority <= job.spec.priority
 
 
 def describe_holds(turn: Turn, request: Request) -> dict[str, str]:

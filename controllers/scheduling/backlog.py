@@ -235,13 +235,19 @@ class Backlog:
         return None if order is _without_share else lambda shape: order(shape[0].rank, shape[0].resource.project)
 
     def position(self, uid: str, now: float) -> tuple[int, int] | None:
-        """Return a queued entry's position at the current shares, from 1, and the number of queued entries."""
+        """Return a queued entry's position at the current shares, from 1, and the number of queued entries.
+
+        At equal priority, entries for which nodes are held come first, since no other entry may delay them.
+        """
         entry, order = self._entries.get(uid), self._order(now)
         if entry is None or entry.resource.status.queue is None:
             return None
 
+        held_since = {nominee.uid: nominee.precedence[1] for nominee in self.nominees if nominee.nodes}
+
         def key(other: Entry) -> Rank:
-            return order(other.rank, other.resource.project)
+            rank = order(other.rank, other.resource.project)
+            return *rank[:2], held_since.get(other.resource.uid, math.inf), *rank[2:]
 
         queued = [shape for shape in self._shapes.values() if shape[0].resource.status.queue is not None]
         return 1 + sum(bisect_left(shape, key(entry), key=key) for shape in queued), sum(map(len, queued))

@@ -174,7 +174,7 @@ def test_servers_that_share_a_database_agree_on_the_queue() -> None:
             return [report.partition("is queued: ")[2].partition(";")[0] for report in reports]
 
         for lab in (a, b):
-            until(partial(positions, lab), lambda found: found == ["1 of 3", "2 of 3", "3 of 3"])
+            until(partial(positions, lab), lambda found: found == ["2 of 3", "1 of 3", "3 of 3"])
         a.finish(*jobs["running"])
         b.wait_for(large={"Running": 1}, old=queued, young=queued)
         assert servers.errors() == []

@@ -556,3 +556,31 @@ def test_a_job_that_never_fits_says_so_while_the_pool_is_busy(pool):
 def test_why_of_a_pool_suggests_a_command_in_the_pending_jobs_project(pool, fleet):
     pool({}).submit("blue/never", 5)
     assert fleet.why("pool/local").steps == ("rmctl -n blue why job/never/primary/j",)
+
+
+def test_the_position_is_the_order_in_which_jobs_start_after_one_has_lost_its_nomination(pool) -> None:
+    stage = pool(BACKFILL)
+    for name, seconds in (("first", 50), ("q1", 100), ("q2", 200), ("q3", 300)):
+        stage.submit(name, 4, seconds=seconds, gang=True)
+    stage.submit("q1", 4, seconds=150, gang=True, env={"CHANGED": "1"})
+    shown = sorted(("q1", "q2", "q3"), key=lambda name: stage.why(name).removeprefix("is queued: "))
+    ran = ["first"]
+    for _ in shown:
+        stage.finish(ran[-1])
+        ran += [name for name in shown if stage.running(name)]
+    assert ran[1:] == shown
+
+
+@pytest.mark.parametrize("queue", [None, {"fairShare": True}])
+def test_why_suggests_backfill_once_a_job_has_been_overtaken(pool, queue) -> None:
+    def suggestions(name: str) -> list[str]:
+        sections = stage.fleet.why_of(stage.job(name)).sections
+        return [str(row) for section in sections for row in section.rows if "queue.backfill" in str(row)]
+
+    stage = pool(queue)
+    stage.submit("first", 2)
+    stage.submit("large", 4, priority=1000)
+    stage.submit("too-large", 8, priority=1000)
+    assert suggestions("large") == []
+    stage.submit("later", 1, priority=-1000)
+    assert (len(suggestions("large")), suggestions("too-large")) == (1, [])
