@@ -25,7 +25,7 @@ from rmctl.controllers.planning.bundle_change import (
 from rmctl.controllers.planning.dependency_preview import allocations_of, describe_waits, ended_entries
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
-from rmctl.controllers.planning.queue_position import describe_holds, describe_position
+from rmctl.controllers.planning.queue_position import describe_holds, describe_position, suggest_backfill
 from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.scheduling.backlog import is_unschedulable
@@ -143,11 +143,12 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         book_other_members(SiblingSpec(job.ref, job.spec), specs, view, policy, tx.now)
     request, result, *_ = provisioner.assign(request, view, PLANNED, full=True)
     job_trace = trace_of(result, request, view, policy)
+    backfill = suggest_backfill(reader, job, pool, request, view, policy)
     if position and turn is not None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
-        return Explanation(job_trace.message, nodes, (), None, result.rejections, position)
+        return Explanation(job_trace.message, nodes, backfill, None, result.rejections, position)
     is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
-    suggestions = would_fit(request, view, policy) if is_stuck else ()
+    suggestions = (*backfill, *(would_fit(request, view, policy) if is_stuck else ()))
     command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
     return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, command, result.rejections)
 
