@@ -21,7 +21,8 @@ def write_log(text: str) -> None:
 
 def gap_warning(count: int) -> str:
     amount = f"{format_bytes(count)} of" if count else "some"
-    return f"{amount} output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
+    remedy = "to retain more, raise the job's log.keepMiB or the agent's --log-space, which all jobs on a node share"
+    return f"{amount} output is missing here because the node discarded it; {remedy}"
 
 
 def report_earlier_attempt(key: JobKey, headers: Mapping[str, str]) -> None:
