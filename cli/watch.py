@@ -71,9 +71,9 @@ def watch_resources(
     printed: Printed = {}
 
     def is_hidden(change: WatchChange) -> bool:
-        already_finished = change.type == "LISTED" and change.summary.is_finished and not finished
+        already_finished = change.type == "LISTED" and change.summary.health.is_finished and not finished
         is_unrequested = bool(names) and name(change.document) not in names
-        return already_finished or is_unrequested or (problems and not change.summary.is_problem)
+        return already_finished or is_unrequested or (problems and not change.summary.health.is_unready)
 
     topics = [Topic(kind, query, targets[0].project, tables=tables) for kind in kinds.values()]
     for change in watch_all(session, topics, Deadline(None)):

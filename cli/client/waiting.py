@@ -39,6 +39,7 @@ BLOCKING_REASONS = (
     "Recovering",
     "NotReady",
     "Dropped",
+    "Exited",
     "NodeSilent",
 )
 """Reasons on a job's Ready condition that explain why its bundle is not ready."""
@@ -258,8 +259,7 @@ def _names(targets: Sequence[Target]) -> str:
 def stalled_condition(document: Document) -> Document:
     """Return the Stalled condition if it is true for the current spec, otherwise an empty dict."""
     stall = condition(document, "Stalled")
-    current = stall.get("status") == "True" and not is_status_stale(document) and _is_current(stall, document)
-    return stall if current else {}
+    return stall if ready(document).stalled and _is_current(stall, document) else {}
 
 
 def is_in_broken_bundle(document: Document) -> bool:
@@ -302,7 +302,8 @@ class WaitCondition:
 
     def reached(self, document: Document) -> bool:
         entry = condition(document, self.type)
-        return entry.get("status") == self.status and not is_status_stale(document) and _is_current(entry, document)
+        actual = ready(document).status if entry and self.type == "Ready" else entry.get("status")
+        return actual == self.status and not is_status_stale(document) and _is_current(entry, document)
 
     def __str__(self) -> str:
         return self.type if self.status == "True" else f"{self.type}={self.status}"

@@ -78,10 +78,10 @@ def list_resources(
         return [
             summary
             for summary in summaries
-            if (named or everything or not summary.is_finished) and (summary.is_problem or not problems)
+            if (named or everything or not summary.health.is_finished) and (summary.health.is_unready or not problems)
         ]
 
-    finished = sum(summary.is_finished for summary in results)
+    finished = sum(summary.health.is_finished for summary in results)
     results = select(results)
     if sort_by:
         results = _sorted(results, sort_by)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from rmctl.cli.views.wire import Document, condition, metadata, namespace, ready, status, title
+from rmctl.cli.views.wire import Document, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_age
+from rmctl.resources.health import Health
 from rmctl.resources.instants import instant
-from rmctl.resources.records import progress
 
 PROJECT = "PROJECT"
 HEADER = ("NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL")
@@ -33,14 +33,8 @@ class Summary(NamedTuple):
     stalled: bool = False
 
     @property
-    def is_problem(self) -> bool:
-        """True if the resource is not ready but should be. A drain in progress, for example, is not a problem."""
-        return progress.is_problem(str(self.document.get("kind")), self.ready, self.reason, stalled=self.stalled)
-
-    @property
-    def is_finished(self) -> bool:
-        """True if the resource has finished, in which case it is listed only with `--all`."""
-        return progress.is_finished(str(self.document.get("kind")), self.reason)
+    def health(self) -> Health:
+        return Health(str(self.document.get("kind")), self.ready, self.reason, self.detail, self.stalled)
 
     def scoped(self, scope: ScopeMessage) -> Summary:
         """Make the suggested commands refer to the resource's project."""
@@ -65,9 +59,9 @@ def read_table(response: Document, kind: str) -> list[Summary]:
 
 
 def summary_from_condition(document: Document) -> Summary:
-    """Build a summary directly from the Ready condition."""
-    state, stalled = ready(document), condition(document, "Stalled").get("status") == "True"
-    return Summary(document, state.status, state.reason, detail=state.message, stalled=stalled)
+    """Build a summary from a full document."""
+    state = ready(document)
+    return Summary(document, state.status, state.reason, detail=state.message, stalled=state.stalled)
 
 
 def first_line(summary: Summary) -> str:
@@ -122,5 +116,5 @@ def _wide_cells(document: Document) -> tuple[str, ...]:
 
 def not_ready(summaries: Sequence[Summary]) -> list[Document]:
     """Return the resources that have a problem. Owned resources come first, since they explain their owners' state."""
-    unready = [summary.document for summary in summaries if summary.is_problem]
+    unready = [summary.document for summary in summaries if summary.health.is_unready]
     return sorted(unready, key=lambda document: not metadata(document).get("ownerReferences"))

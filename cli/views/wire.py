@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from rmctl.resources import deletion
+from rmctl.resources import health
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.names import display_ref
-from rmctl.resources.records.messages import on_one_line
 
 Document = dict[str, Any]
 
@@ -27,14 +26,6 @@ class ReferenceClock(NamedTuple):
         """Format the AGE cell for a wire timestamp, or a dash if it is not a valid timestamp."""
         seconds = self.since(text)
         return "-" if seconds is None else format_age(seconds)
-
-
-class Ready(NamedTuple):
-    """The Ready condition as displayed. It is Unknown while the status lags behind the spec."""
-
-    status: str = "Unknown"
-    reason: str = "-"
-    message: str = ""
 
 
 def spec(document: Document) -> Document:
@@ -112,14 +103,14 @@ def is_status_stale(document: Document) -> bool:
     return isinstance(generation, int) and isinstance(observed, int) and observed < generation
 
 
-def ready(document: Document) -> Ready:
-    entry = condition(document, "Ready")
-    reason, message = str(entry.get("reason") or "-"), on_one_line(str(entry.get("message") or ""))
-    if metadata(document).get("deletionTimestamp") is not None:
-        return Ready("False", "Deleting", message if reason in deletion.CAUSES else "")
-    if not entry or is_status_stale(document):
-        return Ready()
-    return Ready(str(entry.get("status", "Unknown")), reason, message)
+def ready(document: Document) -> health.Health:
+    """Return the verdict on the resource's health."""
+    return health.assess(
+        str(document.get("kind")),
+        health.from_wire(conditions(document)),
+        outdated=is_status_stale(document),
+        deleting=metadata(document).get("deletionTimestamp") is not None,
+    )
 
 
 def blocker(job: Document) -> Document:

@@ -22,14 +22,15 @@ DEFAULT_DELAYS: dict[str, float] = {
     "RemediationHeld": 0,
     "RunOverdue": 300,
     "Stalled": 300,
+    "NotReady": 300,
     "Unschedulable": 600,
     "Underflow": 600,
     "ResilienceDegraded": 900,
 }
 """How long each condition or reason must persist before it is reported, in seconds.
 
-A lost node has the same delay as the bundles it takes down, so that one notification covers both. A crash loop clears
-each time the job comes back up, so its delay must be shorter than the longest restart backoff.
+A lost node has the same delay as the bundles it takes down, so that one notification covers both. `NotReady` is a job
+that fails its readiness probe. Nothing restarts it, and its bundle stays available while other replicas serve.
 """
 RESOLVE_AFTER_SECONDS = 600
 """A job that stays up this long is no longer considered to be in a crash loop."""

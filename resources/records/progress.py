@@ -41,6 +41,5 @@ def is_queued(kind: str, reason: str) -> bool:
     return reason == QUEUED and reason in IN_PROGRESS.get(kind, NONE)
 
 
-def is_problem(kind: str, status: str, reason: str, *, stalled: bool = False) -> bool:
-    """Return True if this Ready condition indicates a current or past problem. Stalled work is not in progress."""
-    return status != "True" and (stalled or reason not in IN_PROGRESS.get(kind, NONE))
+def is_in_progress(kind: str, reason: str) -> bool:
+    return reason in IN_PROGRESS.get(kind, NONE)

@@ -12,18 +12,23 @@ from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 from rmctl.resources.records.progress import QUEUED
 
+EXITED = "Exited"
+"""The reason of a job that serves a port, and has exited with code 0."""
 STALLED_REASONS = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
-NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", "DependencyBlocked")
-"""Reasons that mean a job needs operator action. The job resumes automatically once the problem is fixed."""
-REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused", QUEUED)
+NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused", "DependencyBlocked", EXITED)
+"""Reasons that mean a job needs operator action, although it has not failed permanently."""
+REASONS_BY_SEVERITY = (
+    "CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "JobNotReady", "NodeSilent", "Paused", QUEUED,
+)  # fmt: skip
 """Job reasons that propagate to the bundle, most severe first."""
-BUNDLE_REASONS = {"NotReady": "Recovering", "Broken": "Recovering"}
+BUNDLE_REASONS = {"NotReady": "JobNotReady", "Broken": "Recovering"}
 COMPLIANT_MESSAGE = "both replicas comply with the policy"
 DOWN_PHASES = ("backoff", "dropped")
 """Phases in which a backup job is neither running nor starting, although it should be."""
@@ -44,10 +49,14 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
         waiting=phases.count("pending"),
         dormant=phases.count("dormant"),
         dropped=phases.count("dropped"),
-        completed=phases.count("completed"),
+        completed=sum(map(_has_completed, services)),
         moving=sum(conditions.find(job.status.conditions, "Moving") is not None for job in jobs),
         scheduled=len(jobs) - len(services),
     )
+
+
+def _has_completed(job: Job) -> bool:
+    return job.status.phase == "completed" and not job.blocker_for(EXITED)
 
 
 def _services(jobs: Sequence[Job]) -> list[Job]:
@@ -93,27 +102,30 @@ def ready_condition(
     plan: RolloutPlan,
     problem: str,
 ) -> Condition:
-    summary = _describe_counts(job_counts) + describe_unready_entries(bundle, jobs)
+    """Return the Ready condition. States that last until someone acts come before those that pass."""
+    services = _services(jobs)
+    reasons = [_reason(job) for job in services]
+    summary = _describe_counts(job_counts, reasons.count(EXITED)) + describe_unready_entries(bundle, jobs)
     if broken_by is not None:
         cause = broken_by.verdict.message
         return condition("Ready", False, "Broken", f"is broken because {broken_by.status.job} failed: {cause}")
     if problem:
         reason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
+    worst = next((reason for reason in REASONS_BY_SEVERITY if reason in reasons), None)
+    if plan.failed:
+        message = f"has halted: {plan.failed}; {summary}{_warnings(worst or '', services, plan)}"
+        return condition("Ready", False, "RolloutFailed", message)
     dropped = [job_display_name(job) for job in jobs if has_failed(bundle, job)]
     if dropped:
         return condition("Ready", False, "JobDropped", f"{summary}; {', '.join(dropped)} will not be restarted")
-    services = _services(jobs)
-    reasons = [_reason(job) for job in services]
-    worst = next((reason for reason in REASONS_BY_SEVERITY if reason in reasons), None)
     if worst is not None:
         status = None if worst == "NodeSilent" else False
         return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
     if plan.rolling:
         done = f"{plan.rollout.updated} of {plan.rollout.total} jobs updated"
         progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
-        message = f"has halted: {plan.failed}" if plan.failed else progress
-        return condition("Ready", False, "RollingOut", message)
+        return condition("Ready", False, "RollingOut", progress)
     waiting = _find_first_waiting(services)
     if waiting is not None and (ready := ready_of(waiting)) is not None:
         return condition("Ready", False, ready.reason, f"{summary}; {waiting.spec.job_name} {ready.message}")
@@ -170,7 +182,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created. The
     result is also None while the bundle is only waiting its turn in a queue.
     """
-    relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.is_cron]
+    relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not _has_completed(job)]
     relevant = [job for job in relevant if not (job.spec.runs_to_completion and _reason(job) == "WaitingForJob")]
     replicas = {
         role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
@@ -211,7 +223,7 @@ def stalled_condition(
         return condition("Stalled", True, STALLED_REASONS.get(reason, reason), message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
-    for job in jobs:
+    for job in () if plan.failed else jobs:  # restarting a job would not help a halted rollout
         if has_failed(bundle, job) and (verdict := job.status.verdict) is not None:
             message = fix_and_restart(f"{job_display_name(job)}: {verdict.message}", str(bundle.ref))
             return condition("Stalled", True, "JobDropped", message)
@@ -224,17 +236,17 @@ def stalled_condition(
     return None
 
 
-def _describe_counts(job_counts: JobCounts) -> str:
+def _describe_counts(job_counts: JobCounts, exited: int) -> str:
     services = job_counts.total - job_counts.scheduled
     cron_jobs = counted(job_counts.scheduled, "cron job") if job_counts.scheduled else ""
     if cron_jobs and services == job_counts.dormant:
         return cron_jobs
-    label = "jobs running" if services != 1 else "job running"
-    parts = [f"{job_counts.running} of {services} {label}"]
+    parts = [f"{job_counts.running} of {counted(job_counts.total, 'job')} running"]
     other_counts: Iterable[tuple[int, str]] = (
         (job_counts.waiting, "waiting"),
         (job_counts.dormant, "dormant"),
         (job_counts.completed, "completed"),
+        (exited, "exited"),
         (job_counts.dropped, "failed"),
         (job_counts.moving, "moving"),
     )
@@ -244,10 +256,9 @@ def _describe_counts(job_counts: JobCounts) -> str:
 
 
 def _reason(job: Job) -> str:
-    ready = ready_of(job)
-    if ready is None or ready.status == "True":
-        return ""
-    return BUNDLE_REASONS.get(ready.reason, ready.reason)
+    """Return the reason why the job is not healthy, under the name that its bundle uses, or an empty string."""
+    health = None if ready_of(job) is None else assess("job", job.status.conditions)
+    return "" if health is None or health.status == "True" else BUNDLE_REASONS.get(health.reason, health.reason)
 
 
 def _next_exit_breaks(job: Job) -> bool:

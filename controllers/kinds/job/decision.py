@@ -18,7 +18,7 @@ from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.resources.conditions import Condition, complete_condition, condition
+from rmctl.resources.conditions import Condition, complete_condition, condition, find
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
@@ -27,6 +27,11 @@ from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
+
+RECOVERY_MARGIN_SECONDS = 5.0
+"""A crash loop is over once an instance has run this much longer than the one that crashed last."""
+MAX_RECOVERY_SECONDS = (15.0, 30.0, 60.0)
+"""Limits that time after two, three and more failures. Two failures alone must not outlast the default alert delay."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +141,8 @@ class DecisionBuilder(Builder[JobStatus]):
         restarts = self.status.restarts.model_copy(
             update={"at": restarted_at, "last_hour": len(restarted_at), "ceiling": limit}
         )
-        conditions = [ready, _unschedulable(placed_on, unschedulable), _crash_looping(self.status, ready)]
+        looping, recovers_at = _crash_looping(self.job.status, self.status, ready, self.now)
+        conditions = [ready, _unschedulable(placed_on, unschedulable), looping]
         conditions.append(complete_condition(ready))
         if stalled is not None:
             conditions.append(condition("Stalled", True, *stalled))
@@ -148,7 +154,7 @@ class DecisionBuilder(Builder[JobStatus]):
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None
         reported = changed(self, status=status, finalizers=finalizers, needs_capacity=needs_capacity, cite=cite)
-        return reported.requeue_at(next_reconcile, count_drops_at)
+        return reported.requeue_at(next_reconcile, count_drops_at, recovers_at)
 
     def decision(self) -> Decision:
         """Build the decision.
@@ -172,12 +178,25 @@ def _unschedulable(placed_on: str | None, refusal: tuple[str, str] | None) -> Co
     return None if placed_on is None else condition("Unschedulable", False, "Placed", placed_on)
 
 
-def _crash_looping(status: JobStatus, ready: Condition) -> Condition | None:
-    """Return the CrashLooping condition after two or more consecutive failures. It is False while the job is ready."""
-    if status.consecutive_failures < 2:
-        return None
-    last = status.last_exit
+def _crash_looping(
+    before: JobStatus, status: JobStatus, ready: Condition, now: float
+) -> tuple[Condition | None, float | None]:
+    """Return the CrashLooping condition after two or more consecutive failures, and the time at which it will clear.
+
+    It stays True while the job starts again, and once it is False, only another failure sets it.
+    """
+    failures, last, started = status.consecutive_failures, status.last_exit, status.started_at
+    if failures < 2:
+        return None, None
+    previous = find(before.conditions, "CrashLooping")
+    looping = previous is None or previous.status == "True" or failures != before.consecutive_failures
+    recovers_at = None
+    if looping and ready.status == "True":
+        if last is not None and started is not None:
+            limit = MAX_RECOVERY_SECONDS[: failures - 1][-1]
+            until = started + min(last.ran_seconds + RECOVERY_MARGIN_SECONDS, limit)
+            recovers_at = until if now < until <= now + limit else None  # the clock may have been set back
+        looping = recovers_at is not None
     exit_ = "" if last is None else f", most recently: {exit_status(last.code, last.signal)}"
-    looping = ready.status != "True"
     reason = "RepeatedExit" if looping else "Running"
-    return condition("CrashLooping", looping, reason, f"{status.consecutive_failures} consecutive failures{exit_}")
+    return condition("CrashLooping", looping, reason, f"{failures} consecutive failures{exit_}"), recovers_at

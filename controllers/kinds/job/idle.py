@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_no
 from rmctl.controllers.messages import dormant, fix_and_restart
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import Verdict
+from rmctl.resources.kinds.job import JobSpec, Verdict
 
 
 def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -45,9 +45,19 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
 
 
 def _completed(builder: DecisionBuilder) -> DecisionBuilder:
-    last = builder.status.last_exit
-    message = f"completed: {'exit 0' if last is None else messages.last_exit(last)}"
-    return builder.with_status(phase="completed").report(condition("Ready", True, COMPLETED, message))
+    last, builder = builder.status.last_exit, builder.with_status(phase="completed")
+    exit_ = "exit 0" if last is None else messages.last_exit(last)
+    if not _is_server(builder.job.spec):
+        return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}"))
+    problem = messages.server_exited(builder.job, exit_)
+    stalled = ("Exited", f"{problem}. {messages.keep_running(builder.job)}")
+    return builder.blocked_by("Exited", problem).report(condition("Ready", False, "Exited", problem), stalled=stalled)
+
+
+def _is_server(spec: JobSpec) -> bool:
+    """Return True if clients depend on the job to keep running, in which case exit code 0 is no success."""
+    serves = spec.readiness is not None and bool(spec.requirements.required_host_ports)
+    return serves and spec.active and spec.schedule is None and not spec.runs_to_completion
 
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:

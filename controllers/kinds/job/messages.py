@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.messages import refused_start, retry_command
+from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
@@ -49,6 +50,17 @@ def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
         consequence = f"will break {job.belongs_to}" if job.spec.requirements.essential else "will mark it as failed"
         budget += f": one more exit {consequence}"
     return state, f"{exit_}, {start}. {budget}."
+
+
+def server_exited(job: Job, exit_: str) -> str:
+    return f"has exited ({exit_}) and no longer serves {', '.join(job.spec.requirements.host_ports)}"
+
+
+def keep_running(job: Job) -> str:
+    return (
+        f"Run {quoted('restart', job.ref)} to start it again. Set `restartOn: always` to restart it after every exit, "
+        "or `runToCompletion: true` if it is meant to end"
+    )
 
 
 def with_never_fits(problem: str) -> str:

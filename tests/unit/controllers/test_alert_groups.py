@@ -29,7 +29,7 @@ def job_problem(watch: AlertStage, name: str, condition: str, reason: str, *, cr
     watch.resolve(ref.name)
     watch.problems += [
         Problem(ref, f"j-{name}", type_, why, "exit 1", watch.now, labels, owner="u-site")
-        for type_, why in {"Ready": "NotReady", condition: reason}.items()
+        for type_, why in {"Ready": "Recovering", condition: reason}.items()
     ]
 
 

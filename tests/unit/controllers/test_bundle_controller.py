@@ -62,7 +62,7 @@ def test_the_ready_message_includes_zones_and_restarts() -> None:
         ("starting", (False, "Starting"), ("False", "Starting", "0 of 1 job running")),
         ("pending", (False, "NoFit"), ("False", "NoFit", "0 of 1 job running, 1 waiting")),
         ("backoff", (False, "Recovering"), ("False", "Recovering", "0 of 1 job running")),
-        ("running", (False, "NotReady"), ("False", "Recovering", "0 of 1 job running")),
+        ("running", (False, "NotReady"), ("False", "JobNotReady", "0 of 1 job running")),
         ("backoff", (False, "CrashLooping"), ("False", "CrashLooping", "0 of 1 job running")),
         ("running", (None, "NodeSilent"), ("Unknown", "NodeSilent", "0 of 1 job running")),
         ("dormant", (True, "Dormant"), ("True", "Dormant", "is stopped: run `rmctl start ch` to start it")),

@@ -33,7 +33,7 @@ def test_a_failed_run_is_reported_without_breaking_the_bundle() -> None:
     assert stage.condition_tuple() == (
         "True",
         "AllRunning",
-        "1 of 1 job running, 1 cron job; last run failed: dump",
+        "1 of 2 jobs running, 1 cron job; last run failed: dump",
     )
     assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary replica is running")
 

@@ -88,7 +88,7 @@ def test_two_consecutive_failures_are_a_crash_loop() -> None:
         "keeps crashing: exit 1 after 2.5s, next start at 13:46:55Z. 1 of 6 restarts used.",
     )
     env.after(10).run()
-    complete_start(env)
+    complete_start(env).after(10).run()
     assert env.condition_tuple("CrashLooping") == ("False", "Running", "2 consecutive failures, most recently: exit 1")
 
 

@@ -1,0 +1,100 @@
+"""The verdict on a resource's health, which the CLI, the web pages, metrics and alerts all show.
+
+Controllers report facts as conditions. `assess` turns them into the verdict, and `Health` classifies it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rmctl.resources import deletion
+from rmctl.resources.records import progress
+from rmctl.resources.records.messages import on_one_line
+
+if TYPE_CHECKING:  # the CLI does not load the models
+    from rmctl.resources.conditions import Condition
+    from rmctl.resources.resource import Resource
+
+UNRECONCILED = "-"
+"""The reason while the status lags behind the spec."""
+UNHEARD = "Unheard"
+"""The Ready reason of a node that has not connected since the server started."""
+CHANGING_REASONS = frozenset(
+    {UNRECONCILED, "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading"}
+    | {"Replacing"}
+)
+CHANGE_GRACE_SECONDS = 300.0
+HIDE_CRASH_LOOP = ("Starting", "Running")
+"""The Ready reasons that a crash-looping job passes through between two exits."""
+
+
+class WireCondition(NamedTuple):
+    type: str
+    status: str
+    reason: str
+    message: str
+
+
+class Health(NamedTuple):
+    """`status`, `reason` and `message` have the meaning of a Ready condition's."""
+
+    kind: str
+    status: str = "Unknown"
+    reason: str = UNRECONCILED
+    message: str = ""
+    stalled: bool = False
+
+    @property
+    def is_finished(self) -> bool:
+        return progress.is_finished(self.kind, self.reason)
+
+    @property
+    def is_queued(self) -> bool:
+        return progress.is_queued(self.kind, self.reason)
+
+    @property
+    def is_unready(self) -> bool:
+        """True if the resource should be ready and is not, unlike a queued job or a drain in progress."""
+        return self.status != "True" and (self.stalled or not progress.is_in_progress(self.kind, self.reason))
+
+    def needs_attention(self, seconds: float) -> bool:
+        """Return True if a resource that has been unready for this long is not just starting, stopping or updating."""
+        is_changing = self.reason in CHANGING_REASONS and not self.stalled and seconds < CHANGE_GRACE_SECONDS
+        return self.is_unready and not (is_changing or self.is_finished)
+
+
+def assess(
+    kind: str, conditions: Iterable[Condition | WireCondition], *, outdated: bool = False, deleting: bool = False
+) -> Health:
+    """Return the verdict. `outdated` means that the conditions describe an earlier spec."""
+    by_type = {condition.type: condition for condition in conditions}
+    ready, stall, loop = by_type.get("Ready"), by_type.get("Stalled"), by_type.get("CrashLooping")
+    stalled = stall is not None and stall.status == "True" and not outdated
+    if deleting:
+        cause = ready.message if ready is not None and ready.reason in deletion.CAUSES else ""
+        return Health(kind, "False", "Deleting", on_one_line(cause), stalled)
+    if ready is None or outdated:
+        return Health(kind, stalled=stalled)
+    message = on_one_line(ready.message)
+    if kind == "job" and loop is not None and loop.status == "True" and ready.reason in HIDE_CRASH_LOOP:
+        return Health(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
+    return Health(kind, ready.status, ready.reason, message, stalled)
+
+
+def health_of(resource: Resource[Any, Any]) -> Health:
+    outdated = resource.status.observed_generation < resource.generation
+    return assess(resource.ref.kind, resource.status.conditions, outdated=outdated, deleting=resource.deleting)
+
+
+def from_wire(conditions: Iterable[Mapping[str, Any]]) -> list[WireCondition]:
+    """Read conditions from JSON, tolerating missing fields."""
+    return [
+        WireCondition(
+            str(entry.get("type")),
+            str(entry.get("status", "Unknown")),
+            str(entry.get("reason") or UNRECONCILED),
+            str(entry.get("message") or ""),
+        )
+        for entry in conditions
+    ]
