@@ -19,6 +19,7 @@ from rmctl.controllers.runtime.reconcile_loop import MAX_RECONCILES_PER_TX, Reco
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.store import effects, nodes, pauses, queue
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.capacity import unheard
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
@@ -116,13 +117,14 @@ class Manager:
 
 
 def _take_over(tx: Tx, *, dry: bool) -> None:
-    """Expire old claims and restart every node's heartbeat timeout, unless other servers are running."""
+    """Expire old claims and await every node's agent afresh, unless other servers are running."""
     servers.expire_overdue(tx)
     if all(server.id == tx.server for server in servers.list_live(tx)):
         queue.expire_all(tx)
         effects.expire_all(tx)
         retention.reschedule_after_clock_change(tx)
         nodes.restart_clocks(tx)
+        unheard.mark(tx, [facts.node for facts in nodes.all_facts(tx)])
     hold = pauses.find_hold(tx)
     if dry and hold is None:
         pauses.hold_effects(tx, "this server only records effects", by=SETTINGS)

@@ -25,7 +25,7 @@ from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, pauses, queue, resource_rows, resources
-from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.capacity import device_bookings, ledger, unheard
 from rmctl.store.capacity.ledger import JobAllocation
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
@@ -35,7 +35,7 @@ DRIVER_KIND_PREFIX = "rmctl/driver-kind."
 REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX, PERMISSION_PREFIX)
 """Each Hello replaces the labels with these prefixes."""
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
-"""How long to delay reconciling a node that reconnects unchanged, so a restarted server can accept all agents first."""
+"""How long to delay reconciling a node that reconnects unchanged, so that the server can accept all agents first."""
 ADDRESS_UNCHANGED = (
     "the agent reports address {}, but the node keeps its original address, {}; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
@@ -129,9 +129,8 @@ def accept_hello(
     superseded = _store_instances(tx, hello, allocations, missing)
     retry_refused_jobs(tx, hello, before)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
-    queue.enqueue(
-        tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if unchanged and node.status.phase == "running" else 0.0)
-    )
+    is_current = unchanged and node.status.phase == "running" and not unheard.is_marked(node.status.conditions)
+    queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if is_current else 0.0))
     existing_jobs, stale_directories = _partition_directories(tx, hello.directories, allocations)
     held = pauses.find_hold(tx) is not None
     if epoch.number:

@@ -1,20 +1,21 @@
-"""Converts resources to their API representation, adding the last heartbeat and agent version to nodes."""
+"""Converts resources to their API representation, adding what is known about their agents."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
 from rmctl.api.http.envelope import DEFAULT_PROJECT
-from rmctl.api.http.presenters.base import Tiers
+from rmctl.resources import health
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire
 from rmctl.store import nodes, resources
+from rmctl.store.capacity import unheard
 from rmctl.store.db.transaction import Tx
 
 CORRUPT = "its database row is corrupt"
@@ -30,20 +31,49 @@ def recovery_hint(ref: Ref) -> str:
 def show(tx: Tx, resource: Resource[Any, Any]) -> Document:
     """Return a resource in wire format, adding the last heartbeat and agent version if it is a node.
 
-    Heartbeats are stored separately, so that they do not bump the node's revision.
+    Heartbeats are stored separately, so that they do not bump the node's revision. A workload on an unheard node is
+    shown as unknown, except in the response to a write.
     """
-    return with_agent_facts(tx, to_wire(resource))
+    document = with_agent_facts(tx, to_wire(resource))
+    return document if tx.writable else doubted(document, read_unheard(tx, resource.ref.kind))
 
 
 def with_live_status(tx: Tx, resource: Resource[Any, Any]) -> Resource[Any, Any]:
     """Like `show`, but return a typed resource."""
-    if resource.ref.kind != "node":
-        return resource
-    return replace(resource, status=NodeStatus.model_validate(show(tx, resource)["status"]))
+    return _with_status(resource, show(tx, resource)) if resource.ref.kind == "node" else as_shown(tx, [resource])[0]
+
+
+def as_shown(tx: Tx, stored: Iterable[Resource[Any, Any]]) -> list[Resource[Any, Any]]:
+    """Apply `doubted` to typed resources. Pass every workload through this before presenting it."""
+    workloads = unheard.workloads(tx)
+    return [_with_status(each, doubted(to_wire(each), workloads)) if each.ref in workloads else each for each in stored]
+
+
+def _with_status(resource: Resource[Any, Any], document: Document) -> Resource[Any, Any]:
+    return replace(resource, status=resource.status.model_validate(document["status"]))
+
+
+def read_unheard(tx: Tx, kind: str) -> unheard.Workloads:
+    return unheard.workloads(tx) if kind in unheard.WORKLOAD_KINDS else {}
+
+
+def doubted(document: Document, workloads: unheard.Workloads) -> Document:
+    """Return a workload as unknown if it is healthy but depends on an unheard node."""
+    if not workloads:
+        return document
+    kind, metadata, status = document["kind"], document["metadata"], document.get("status") or {}
+    node = workloads.get(Ref(kind, metadata["name"], metadata.get("namespace", "")))
+    if node is None or health.assess(kind, health.from_wire(status.get("conditions", ()))).status != "True":
+        return document
+    conditions = [
+        entry | unheard.doubt(kind, node) if entry["type"] in unheard.DOUBTED_CONDITIONS else entry
+        for entry in status["conditions"]
+    ]
+    return {**document, "status": {**status, "conditions": conditions}}
 
 
 def with_agent_facts(tx: Tx, document: Document) -> Document:
-    """Like `show`, for a document that is already in wire format."""
+    """Add the last heartbeat and agent version if the document is a node."""
     if document.get("kind") != "node":
         return document
     return add_agent_facts(document, nodes.facts(tx, document["metadata"]["name"]))
@@ -58,5 +88,5 @@ def add_agent_facts(document: Document, facts: NodeFacts | None) -> Document:
     return {**document, "status": {**document.get("status", {}), **reported}}
 
 
-def read_tiers(tx: Tx) -> Tiers:
+def read_tiers(tx: Tx) -> dict[str, str]:
     return {pool.name: tier.name for pool in resources.list_all(tx, "pool") if (tier := pool.spec.fixed_tier)}

@@ -9,16 +9,17 @@ import json
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from operator import attrgetter
 from sys import intern
 from threading import Lock
 from typing import Any, NamedTuple
 
-from rmctl.resources import deletion
+from rmctl.resources import deletion, health
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
+from rmctl.resources.health import UNHEARD, UNRECONCILED, Health
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
@@ -26,14 +27,11 @@ from rmctl.resources.records import progress
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem
 from rmctl.store import changes, listing
+from rmctl.store.capacity import unheard
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 from rmctl.store.resource_rows import parse_status, verified
 
-TRANSIENT_REASONS = frozenset(
-    {"-", "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading", "Replacing"}
-)
-TRANSIENT_GRACE_SECONDS = 300.0
 SORT_KEY = attrgetter("name", "project", "uid")
 NO_LABELS: Mapping[str, str] = {}
 
@@ -87,6 +85,10 @@ class StatusEntry(NamedTuple):
     alertable: tuple[Problem, ...]
 
     @property
+    def health(self) -> Health:
+        return Health(self.kind, self.ready, self.reason, self.message, self.stalled)
+
+    @property
     def is_finished(self) -> bool:
         return progress.is_finished(self.kind, self.reason)
 
@@ -100,11 +102,7 @@ class StatusEntry(NamedTuple):
         return self.ready == "True" and not (busy or self.down or self.alertable)
 
     def is_problem(self, now: float) -> bool:
-        """Return True if the resource needs attention. Transient states count only when stalled or overdue."""
-        if not progress.is_problem(self.kind, self.ready, self.reason, stalled=self.stalled) or self.is_finished:
-            return False
-        overdue = bool(self.since) and now - self.since >= TRANSIENT_GRACE_SECONDS
-        return self.stalled or overdue or self.reason not in TRANSIENT_REASONS
+        return self.ready != "True" and self.health.needs_attention(now - self.since if self.since else 0.0)
 
     def look(self, now: float) -> str:
         """Return the CSS class for the resource's state."""
@@ -148,10 +146,9 @@ class StatusSnapshot:
     def problems(self, now: float) -> tuple[StatusEntry, ...]:
         return tuple(entry for entry in self.unsettled.values() if entry.is_problem(now))
 
-    def changing(self) -> int:
-        """Return the number of resources that are not ready, finished or queued."""
-        unready = (entry for entry in self.unsettled.values() if entry.ready != "True")
-        return sum(not (entry.is_finished or entry.is_queued) for entry in unready)
+    def unready(self) -> int:
+        """Return the number of resources that `rmctl get resources --problems` lists."""
+        return sum(entry.health.is_unready and not entry.is_finished for entry in self.unsettled.values())
 
     def alertable(self, project: str | None) -> list[Problem]:
         """Return the problems in one project, or in all projects, oldest first."""
@@ -191,6 +188,7 @@ class StatusIndex:
 
         A write transaction may still roll back, in which case its revision numbers are reused. A snapshot built in one
         is therefore not shared yet. It is attached to the transaction as a notification, and `on_commit` publishes it.
+        It is for controllers, and so shows the workloads on unheard nodes as they are stored.
         """
         if tx.writable:
             snapshot = self._staged = _caught_up(self._committed, tx)
@@ -198,13 +196,34 @@ class StatusIndex:
             return snapshot
         with self._catching_up:
             snapshot = self._committed = _caught_up(self._committed, tx)
-            return snapshot
+        return _with_unheard(snapshot, unheard.workloads(tx))
 
     def on_commit(self, notifications: Sequence[object]) -> None:
         """Publish the snapshot built in the committed transaction, so that the next write can start from it."""
         staged, self._staged = self._staged, None
         if staged is not None and any(notification is staged for notification in notifications):
             self._committed = staged
+
+
+def _with_unheard(snapshot: StatusSnapshot, workloads: unheard.Workloads) -> StatusSnapshot:
+    if not workloads:
+        return snapshot
+    stored = (entry for kind in unheard.WORKLOAD_KINDS for entry in snapshot.of(kind))
+    changed = [(entry, shown) for entry in stored if (shown := doubted(entry, workloads)) is not entry]
+    return _replaced(snapshot, [entry for entry, _ in changed], [shown for _, shown in changed])
+
+
+def doubted(entry: StatusEntry, workloads: unheard.Workloads) -> StatusEntry:
+    """Return the entry as unknown if it is healthy but depends on an unheard node."""
+    node = workloads.get(Ref(entry.kind, entry.stored_name, entry.project))
+    if node is None or entry.ready != "True":
+        return entry
+    status, reason, message = unheard.doubt(entry.kind, node).values()
+    keys = tuple(
+        key._replace(status=status, reason=reason) if key.condition in unheard.DOUBTED_CONDITIONS else key
+        for key in entry.condition_keys
+    )
+    return entry._replace(ready=status, reason=reason, message=message, cause=message, since=0.0, condition_keys=keys)
 
 
 def _caught_up(old: StatusSnapshot, tx: Tx) -> StatusSnapshot:
@@ -231,11 +250,16 @@ def _updated(old: StatusSnapshot, revision: int, stale: set[str], rows: Iterable
             added.append(entry_of(verified(row)))
         except Corrupt as error:
             corrupt[row.uid] = error.ref
+    removed = [old.by_uid[uid] for uid in stale if uid in old.by_uid]
+    return _replaced(replace(old, revision=revision, corrupt=corrupt), removed, added)
+
+
+def _replaced(old: StatusSnapshot, removed: Sequence[StatusEntry], added: Sequence[StatusEntry]) -> StatusSnapshot:
     by_uid, unsettled = dict(old.by_uid), dict(old.unsettled)
-    removed = [by_uid.pop(uid) for uid in stale if uid in by_uid]
     kinds = {kind: list(old.of(kind)) for kind in {entry.kind for entry in (*removed, *added)}}
     for entry in removed:
         del kinds[entry.kind][bisect_left(kinds[entry.kind], SORT_KEY(entry), key=SORT_KEY)]
+        del by_uid[entry.uid]
         unsettled.pop(entry.uid, None)
     for entry in added:
         insort(kinds[entry.kind], entry, key=SORT_KEY)
@@ -243,13 +267,13 @@ def _updated(old: StatusSnapshot, revision: int, stale: set[str], rows: Iterable
         if not entry.is_settled:
             unsettled[entry.uid] = entry
     return StatusSnapshot(
-        revision,
+        old.revision,
         by_uid,
         {kind: tuple(entries) for kind, entries in sorted({**old.by_kind, **kinds}.items()) if entries},
         unsettled,
         old.condition_counts + _count_conditions(added) - _count_conditions(removed),
         old.project_counts + Counter(entry.project for entry in added) - Counter(entry.project for entry in removed),
-        corrupt,
+        old.corrupt,
     )
 
 
@@ -263,16 +287,24 @@ def entry_of(row: Any) -> StatusEntry:
     conditions = {condition["type"]: condition for condition in status.get("conditions") or ()}
     ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
     outdated = (status.get("observedGeneration") or 0) < row.generation
+    reported = health.from_wire(conditions.values())
+    verdict = health.assess(kind, reported, outdated=outdated, deleting=row.deletion_timestamp is not None)
     if row.deletion_timestamp is not None:
-        state = ("False", "Deleting", deletion.DELETING_PREFIX, row.deletion_timestamp)
+        message, since = verdict.message or deletion.DELETING_PREFIX, row.deletion_timestamp
     elif ready is None or outdated:
-        state = ("Unknown", "-", "has not been reconciled since its last change", 0.0 if ready else row.created_at)
+        message, since = "has not been reconciled since its last change", 0.0 if ready else row.created_at
     else:
-        since = _transition_time(ready) or row.created_at
-        state = (intern(ready["status"]), intern(ready["reason"]), on_one_line(ready.get("message") or ""), since)
+        message, since = verdict.message, _transition_time(ready) or row.created_at
+        conditions["Ready"] = {**ready, "status": verdict.status, "reason": verdict.reason, "message": message}
+    state = (intern(verdict.status), intern(verdict.reason), message, since)
     labels = NO_LABELS if row.labels == "{}" else json.loads(row.labels)
     waiting_since = status.get("waitingSince") if kind in ("job", "reservation") else None
-    states = tuple((type_, "Unknown" if outdated else c["status"], c["reason"]) for type_, c in conditions.items())
+    states = tuple(
+        (c.type, verdict.status, verdict.reason if verdict.reason != UNRECONCILED else c.reason)
+        if c.type == "Ready"
+        else (c.type, "Unknown" if outdated else c.status, c.reason)
+        for c in reported
+    )
     return StatusEntry(
         row.uid,
         kind,
@@ -282,7 +314,7 @@ def entry_of(row: Any) -> StatusEntry:
         row.owner or None,
         *state,
         cause=_cause(*state[1:3], conditions, status.get("blocker") if kind == "job" else None),
-        stalled=conditions.get("Stalled", {}).get("status") == "True",
+        stalled=verdict.stalled,
         down=conditions.get("Available", {}).get("status") == "False",
         node=_text(status.get("node")) or (_text(spec.get("node")) if kind in ("drain", "interruption") else ""),
         pool=_text(pool_of(kind, spec)),
@@ -306,7 +338,7 @@ def _cause(reason: str, message: str, conditions: Mapping[str, Any], blocker: An
         return on_one_line(conditions["Unschedulable"].get("message") or message)
     if blocker and blocker["reason"] == reason:
         return on_one_line(blocker["message"])
-    return "" if reason in ("Deleting", "-") else message
+    return "" if reason in ("Deleting", UNRECONCILED) else message
 
 
 @lru_cache(1024)
@@ -316,7 +348,10 @@ def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tupl
 
 
 def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[Problem, ...]:
-    """Return one problem per abnormal condition, unless the resource is finished or being deleted."""
+    """Return one problem per abnormal condition, unless the resource is finished or being deleted.
+
+    Every node is briefly unheard after a restart. A node that stays away is reported once it is silent.
+    """
     ready = conditions.get("Ready", {})
     if row.deletion_timestamp is not None or progress.is_finished(row.kind, ready.get("reason", "")):
         return ()
@@ -335,6 +370,7 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
         for type_, condition in conditions.items()
         if (condition["status"] != "True") == (type_ in POSITIVE_CONDITIONS)
         and not progress.is_queued(row.kind, condition["reason"])
+        and (row.kind, condition["reason"]) != ("node", UNHEARD)
     )
 
 

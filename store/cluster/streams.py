@@ -12,6 +12,7 @@ from sqlalchemy import bindparam, delete, func, insert, select, update
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import KINDS
 from rmctl.store import effects, queue, resources
+from rmctl.store.capacity import unheard
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import node_facts
 from rmctl.store.db.tables import streams as table
@@ -97,6 +98,7 @@ def release_of(tx: Tx, server: str) -> None:
     nodes = tx.execute(served.order_by(table.c.node)).scalars().all()
     if not nodes:
         return
+    unheard.mark(tx, nodes)
     for node in nodes:
         tx.notify(StreamOwned(node, None))
         for ref in (Ref(kind.name, node) for kind in KINDS if kind.has_agent):

@@ -133,19 +133,19 @@ def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, 
         return f"{counted(len(lines.corrupt), 'row is', 'rows are')} corrupt: {names}.", "", "rmctl doctor"
     if not len(lines):
         return "There are no resources yet.", "", "rmctl apply -f FILE"
-    affected = sum(cause.number for cause in ranked)
     if ranked:
-        rest = len(lines) - affected
-        lead = f"The other {rest:,} {'resource is' if rest == 1 else 'resources are'} healthy." if rest > 0 else ""
+        rest = len(lines) - lines.unready()
+        lead = f"{rest:,} of {len(lines):,} resources {'is' if rest == 1 else 'are'} healthy." if rest else ""
         return headline(ranked), lead, ranked[0].command
     running, nodes = sum(line.reason == "Running" for line in lines.of("job")), len(lines.of("node"))
     jobs = f"{running:,} {'job is' if running == 1 else 'jobs are'} running" if running else "no jobs are running"
     where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
-    changing = lines.changing()
-    lead = f"{counted(changing, 'resource is', 'resources are')} being updated." if changing else ""
     queued = sum(line.is_queued for line in lines.pending_jobs)
     waiting = f", and {queued:,} {'is' if queued == 1 else 'are'} queued" if queued else ""
-    return f"Everything is healthy: {jobs}{where}{waiting}.", lead, ""
+    if changing := lines.unready():
+        updating = counted(changing, "resource is", "resources are")
+        return f"{updating} being updated.", f"{jobs[0].upper()}{jobs[1:]}{where}{waiting}.", ""
+    return f"Everything is healthy: {jobs}{where}{waiting}.", "", ""
 
 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
@@ -204,9 +204,7 @@ def resources(tx: Tx, lines: StatusSnapshot, project: str, *, problems: bool, ev
         in_project = (line for line in candidates if not kind.namespaced or line.project == project)
         listed += sorted(in_project, key=lambda line: line.stored_name)
     if problems:
-        listed = [
-            line for line in listed if progress.is_problem(line.kind, line.ready, line.reason, stalled=line.stalled)
-        ]
+        listed = [line for line in listed if line.health.is_unready]
     stored = [resource for _, resource in read_resources(tx, listed[:MAX_LINES])]
     return Resources(
         project,

@@ -12,12 +12,13 @@ from rmctl.api.http.services import DrainPlanner, Explanation
 from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration
+from rmctl.resources.health import assess, health_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job_entry import PartialRequirements
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.quantities import format_requirements
-from rmctl.resources.records.messages import on_one_line, shortened
+from rmctl.resources.records.messages import shortened
 from rmctl.resources.resource import Resource
 from rmctl.store.db.transaction import Tx
 
@@ -38,14 +39,6 @@ COMMON_STATUS_FIELDS = {
     "Process": ("pid",),
 }
 """Status field names by display label. Custom kinds' fields use their wire names."""
-
-
-class Ready(NamedTuple):
-    """The Ready condition as displayed. It is Unknown until the status catches up with the spec."""
-
-    status: str = "Unknown"
-    reason: str = "-"
-    message: str = ""
 
 
 class Sources(NamedTuple):
@@ -93,7 +86,7 @@ class Presenter(Generic[R]):
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource
         self.now = now
-        self.ready = _ready(resource)
+        self.ready = health_of(resource)
 
     def where(self, _tiers: Tiers, /) -> str:
         """Return the value of the WHERE column."""
@@ -150,10 +143,10 @@ class Presenter(Generic[R]):
 
     @property
     def is_stalled(self) -> bool:
-        return self.true_condition("Stalled") is not None
+        return self.ready.stalled
 
     def summary(self, tiers: Tiers = NO_TIERS) -> Summary:
-        status, reason, message = self.ready
+        _, status, reason, message, _ = self.ready
         where, deleted_at = self.where(tiers) or "-", self.resource.deletion_timestamp
         if deleted_at is None:
             return Summary(status, reason, where, self.detail())
@@ -163,7 +156,7 @@ class Presenter(Generic[R]):
 
     def headline(self) -> str:
         """Return the summary sentence that opens `describe`, `why` and the web page."""
-        status, reason, message = self.ready
+        _, status, reason, message, _ = self.ready
         if self.resource.deletion_timestamp is not None:
             since = rfc3339(int(self.resource.deletion_timestamp))
             return f"{self.title} {deletion.clause(since, message, self.resource.finalizers)}"
@@ -178,16 +171,13 @@ class Presenter(Generic[R]):
         return f"{self.title}{colon} {message}{period}"
 
     def status_row(self) -> tuple[str, str, str, str]:
-        """Return the name and Ready condition, for listing this resource in another resource's report.
+        """Return the name and health, for listing this resource in another resource's report.
 
         Unlike `ready`, the row includes the reason even if it is stale.
         """
-        name = Link(self.resource.ref, self.title)
-        ready = conditions.find(self.resource.status.conditions, "Ready")
-        if ready is None:
-            return (name, "Unknown", "-", "")
-        is_current = ready.observed_generation >= self.resource.generation
-        return (name, ready.status if is_current else "Unknown", ready.reason, shortened(ready.message))
+        resource = self.resource
+        last = assess(resource.ref.kind, resource.status.conditions)
+        return (Link(resource.ref, self.title), self.ready.status, last.reason, shortened(last.message))
 
     def more_facts(self) -> Iterable[Fact]:
         """Yield extra facts for the web page, which skips any whose label already appears in `facts`."""
@@ -205,16 +195,6 @@ class Presenter(Generic[R]):
                 yield Fact(kind.capitalize(), name, Ref(kind, name))
         for label, fields in COMMON_STATUS_FIELDS.items():
             yield from (Fact(label, str(value)) for field in fields if (value := getattr(status, field, None)))
-
-
-def _ready(resource: Resource[Any, Any]) -> Ready:
-    ready = conditions.find(resource.status.conditions, "Ready")
-    if resource.deleting:
-        is_about_deletion = ready is not None and ready.reason in deletion.CAUSES
-        return Ready("False", "Deleting", on_one_line(ready.message) if ready and is_about_deletion else "")
-    if ready is None or resource.status.observed_generation < resource.generation:
-        return Ready()
-    return Ready(ready.status, ready.reason, on_one_line(ready.message))
 
 
 def joined(*parts: str | None, separator: str = ", ") -> str:

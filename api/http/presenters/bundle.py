@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rmctl.api.http.presentation import as_shown
 from rmctl.api.http.presenters import permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.job import JobPresenter
@@ -40,7 +41,7 @@ class BundlePresenter(Presenter[Bundle]):
     def has_subject(self) -> bool:
         status, stalled = self.resource.status, self.true_condition("Stalled")
         is_invalid = stalled is not None and stalled.reason == "InvalidSpec"
-        has_halted = self.ready.reason == "RollingOut" and status.rollout.halt is not None
+        has_halted = self.ready.reason in ("RolloutFailed", "RollingOut") and status.rollout.halt is not None
         return not (self.ready.reason == "Dormant" or status.broken or is_invalid or has_halted)
 
     def facts(self) -> Iterable[Fact]:
@@ -72,7 +73,7 @@ class BundlePresenter(Presenter[Bundle]):
             yield Fact("Broken", f"since {rfc3339(broken.since)}, caused by {broken.job}", culprit)
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
-        jobs = [job for job in resources.children(tx, self.resource.uid) if isinstance(job, Job)]
+        jobs = [job for job in as_shown(tx, resources.children(tx, self.resource.uid)) if isinstance(job, Job)]
         rows = tuple(JobPresenter(job, tx.now).status_row() for job in jobs)
         sections = [Section("children", "Jobs", rows), permits.held_by(jobs, tx.now)]
         if self.resource.status.broken:

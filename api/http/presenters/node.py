@@ -10,17 +10,21 @@ from rmctl.api.http.presenters.interruption import cause_row
 from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.api.http.services import DrainPlanner
 from rmctl.controllers.cloud.effect_keys import last_termination
+from rmctl.controllers.kinds.node.schedulable import DRAINED
 from rmctl.controllers.messages import counted
+from rmctl.resources import conditions
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_number
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.messages import on_one_line
 from rmctl.store import effects, nodes, resources
-from rmctl.store.capacity import ledger, volumes, windows
+from rmctl.store.capacity import ledger, unheard, volumes, windows
 from rmctl.store.db.transaction import Tx
 
 UNITS = {"memory": " MiB"}
@@ -43,7 +47,8 @@ class NodePresenter(Presenter[Node]):
         spec, status = self.resource.spec, self.resource.status
         causes: dict[str, list[str | None]] = {}
         for block in status.no_schedule:
-            causes.setdefault(block.reason.lower(), []).append(spec.cordon_reason if block.by == "spec" else block.by)
+            cause = spec.cordon_reason if block.by == "spec" else block.by
+            causes.setdefault(_label(self.resource, block.reason).lower(), []).append(cause)
         if self.ready.reason == "Silent" or (spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS):
             causes.pop("unreachable", None)  # the message already says that its agent is not connected
         blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
@@ -56,11 +61,12 @@ class NodePresenter(Presenter[Node]):
         return self.ready.reason in (*LAUNCH_REASONS, "Provisioning") and self.resource.status.machine is not None
 
     def closed_reasons(self) -> list[str]:
-        return list(dict.fromkeys(block.reason.lower() for block in self.resource.status.no_schedule))
+        node = self.resource
+        return list(dict.fromkeys(_label(node, block.reason).lower() for block in node.status.no_schedule))
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
-        heartbeat = status.last_heartbeat
+        heartbeat = None if unheard.is_marked(status.conditions) else status.last_heartbeat
         yield Fact("Pool", spec.pool, Ref("pool", spec.pool))
         yield Fact("Generation", self.generation)
         yield Fact("Address", status.address or "-")
@@ -108,15 +114,27 @@ class NodePresenter(Presenter[Node]):
         return joined(usage, devices.message if devices else "", separator="; ")
 
 
+def _label(node: Node, reason: str) -> str:
+    """Name a reason why the node is unschedulable. A drain's cordon outlasts the drain."""
+    return "drained" if reason == DRAINING and _is_drained(node) else reason
+
+
+def _is_drained(node: Node) -> bool:
+    schedulable = conditions.find(node.status.conditions, "Schedulable")
+    return schedulable is not None and schedulable.reason == DRAINED
+
+
 def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
     if machines.is_awaited(tx, node):
         yield from machines.launch_sections(tx, node)
     facts = nodes.facts(tx, node.name)
     silence = facts and f"last heartbeat {format_duration(int(tx.now - facts.last_heartbeat))} ago"
+    if unheard.is_marked(node.status.conditions):
+        silence = unheard.NOT_CONNECTED
     yield Section("agent", "Agent", (silence or "no agent has connected",))
     yield Section("idle", "If it stays idle", _volume_notice(tx, node) or machines.idle_notice(tx, node))
     blocks = tuple(
-        (row.reason, row.cause or "-", f"for {format_duration(tx.now - row.since)}")
+        (_label(node, row.reason), row.cause or "-", f"for {format_duration(tx.now - row.since)}")
         for row in ledger.block_rows(tx, node.name)
     )
     yield Section("blocks", "Unschedulable because", blocks)
@@ -140,11 +158,13 @@ def _amount(name: str, value: int) -> str:
 
 
 def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
+    if unheard.is_marked(node.status.conditions):  # a running agent reconnects within seconds
+        return (command("get", node.ref, "-w"), node_data.mark_lost_command(tx, node.name))
     if node.status.phase in machines.UNREACHABLE_PHASES and not node.status.given_up:
         return (node_data.mark_lost_command(tx, node.name),)
     if node.status.terminate is not None:
         return (f"rmctl get {node.ref} -w",)
-    if node_data.is_draining(node) and node.status.jobs:
+    if node_data.is_draining(node) and node.status.jobs and not _is_drained(node):
         return (f"rmctl get drain/{node.name} -w",)
     return node_data.uncordon_steps(node)
 

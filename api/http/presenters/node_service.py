@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rmctl.api.http.presentation import as_shown
 from rmctl.api.http.presenters import permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.job import JobPresenter, next_steps
@@ -36,7 +37,7 @@ class NodeServicePresenter(Presenter[NodeService]):
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
         """List the service's jobs, with unready jobs first."""
-        jobs = [job for job in resources.children(tx, self.resource.uid) if isinstance(job, Job)]
+        jobs = [job for job in as_shown(tx, resources.children(tx, self.resource.uid)) if isinstance(job, Job)]
         rows = [JobPresenter(job, tx.now).status_row() for job in jobs]
         unready = next((job for job, row in zip(jobs, rows, strict=True) if row[1] != "True"), None)
         listed = truncated(sorted(rows, key=lambda row: row[1] == "True"), MAX_JOB_ROWS)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rmctl.api.http import messages
-from rmctl.api.http.presentation import add_agent_facts
+from rmctl.api.http.presentation import add_agent_facts, doubted, read_unheard
 from rmctl.api.http.problems import expired
 from rmctl.api.http.queries import MAX_LIMIT, NODE_FIELD, Listing, continue_token
 from rmctl.resources.canonical_json import Document
@@ -99,15 +99,17 @@ def candidates(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tuple
 
 
 def _to_json(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[str, ...]:
-    if kind.has_agent:
+    if kind.has_agent or read_unheard(tx, kind.name):
         return tuple(map(messages.dumps, documents(tx, kind, rows)))
     return tuple(map(listing.text_of, rows))
 
 
 def documents(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[Document, ...]:
-    """Convert rows to wire format, adding the last heartbeat and agent version to nodes."""
+    """Convert rows to wire format, as `presentation.show` does."""
     facts = {reported.node: reported for reported in nodes.all_facts(tx)} if kind.has_agent else {}
-    return tuple(add_agent_facts(json.loads(listing.text_of(row)), facts.get(row.name)) for row in rows)
+    unheard = read_unheard(tx, kind.name)
+    stored = (add_agent_facts(json.loads(listing.text_of(row)), facts.get(row.name)) for row in rows)
+    return tuple(doubted(document, unheard) for document in stored)
 
 
 def is_selected(row: Any, labels: Selector, fields: Selector) -> bool:

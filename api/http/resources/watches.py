@@ -10,16 +10,18 @@ from itertools import islice
 import orjson
 
 from rmctl.api.http.messages import dumps
-from rmctl.api.http.presentation import with_agent_facts
+from rmctl.api.http.presentation import doubted, read_unheard, with_agent_facts
 from rmctl.api.http.problems import Problem, expired
 from rmctl.api.http.queries import NODE_FIELD, Listing
 from rmctl.api.http.resources.lists import candidates, check_not_future, documents, is_document_selected, is_selected
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
+from rmctl.resources.names import Ref
 from rmctl.resources.selectors import Selector
 from rmctl.resources.wire import API_VERSION
 from rmctl.store import changes
+from rmctl.store.capacity import unheard
 from rmctl.store.changes import Change
 from rmctl.store.db.transaction import Tx
 
@@ -58,11 +60,16 @@ class Position:
 
     `known` holds the (project, name) pairs that the client believes match its selectors. If the client resumed from an
     older revision, the set may be inaccurate for changes up to revision `uncertain_until`.
+
+    A workload becomes unknown, or known again, with its node and without a revision of its own. `unknown` holds the
+    workloads on unheard nodes as of the last read, and `resend` those whose current state the client has yet to see.
     """
 
     revision: int
     known: set[tuple[str, str]]
     uncertain_until: int = 0
+    unknown: frozenset[Ref] = frozenset()
+    resend: frozenset[Ref] = frozenset()
 
 
 async def stream(watch: Watch, threads: Threads, hub: Hub) -> AsyncIterator[bytes]:
@@ -122,12 +129,14 @@ def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
         if is_selected(row, listing.labels, listing.fields)
     ]
     known = {(row.project, row.name) for row in rows}
+    unknown = frozenset(read_unheard(tx, watch.kind.name))
     if watch.snapshot:
-        return Position(head, known), list(documents(tx, watch.kind, rows))
+        return Position(head, known, unknown=unknown), list(documents(tx, watch.kind, rows))
     if watch.revision is None:
-        return Position(head, known), []
+        return Position(head, known, unknown=unknown), []
     check_log(tx, watch.revision)
-    return Position(watch.revision, known, uncertain_until=head), []
+    missed = unheard.changed_since(tx, watch.revision) if watch.kind.name in unheard.WORKLOAD_KINDS else {}
+    return Position(watch.revision, known, head, unknown, frozenset(missed)), []
 
 
 def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[str, Document]], bool]:
@@ -135,10 +144,30 @@ def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[st
     check_log(tx, position.revision)
     batch = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=CHANGE_BATCH_SIZE)
     caught_up = len(batch) < CHANGE_BATCH_SIZE
-    enriched = [with_agent_facts(tx, change.document) for change in batch]
+    workloads = read_unheard(tx, watch.kind.name)
+    enriched = [doubted(with_agent_facts(tx, change.document), workloads) for change in batch]
+    resend = position.resend.union(position.unknown.symmetric_difference(workloads)) - {change.ref for change in batch}
+    current = _current(tx, watch, resend) if caught_up else []
     position.revision = changes.head(tx) if caught_up else batch[-1].revision
+    position.unknown, position.resend = frozenset(workloads), frozenset() if caught_up else resend
     types = [_event_type(watch, position, change) for change in batch]
-    return [(type_, document) for type_, document in zip(types, enriched, strict=True) if type_], caught_up
+    events = [(type_, document) for type_, document in zip(types, enriched, strict=True) if type_]
+    if current and watch.bookmarks:  # or the client would resume from the last workload's old revision
+        return [*events, *current, ("BOOKMARK", _bookmark_document(watch, position.revision))], caught_up
+    return [*events, *current], caught_up
+
+
+def _current(tx: Tx, watch: Watch, refs: frozenset[Ref]) -> list[tuple[str, Document]]:
+    """Return an event with the current state of each of these resources that the watch selects."""
+    if not any(ref.kind == watch.kind.name for ref in refs):
+        return []
+    tx.corrupt_rows, listing = {}, watch.listing
+    rows = [
+        row
+        for row in candidates(tx, watch.kind, watch.project, listing)
+        if Ref(row.kind, row.name, row.project) in refs and is_selected(row, listing.labels, listing.fields)
+    ]
+    return [("MODIFIED", document) for document in documents(tx, watch.kind, rows)]
 
 
 def check_log(tx: Tx, revision: int) -> None:
@@ -178,11 +207,14 @@ def _may_have_matched(change: Change, labels: Selector) -> bool:
 
 
 def _bookmark(watch: Watch, revision: int, *, end: bool = False) -> bytes:
+    return json_line("BOOKMARK", watch.shape(_bookmark_document(watch, revision, end=end)))
+
+
+def _bookmark_document(watch: Watch, revision: int, *, end: bool = False) -> Document:
     metadata: Document = {"resourceVersion": str(revision), "creationTimestamp": None}
     if end:
         metadata["annotations"] = {"k8s.io/initial-events-end": "true"}
-    bookmark: Document = {"kind": watch.kind.name, "apiVersion": API_VERSION, "metadata": metadata}
-    return json_line("BOOKMARK", watch.shape(bookmark))
+    return {"kind": watch.kind.name, "apiVersion": API_VERSION, "metadata": metadata}
 
 
 def json_line(type_: str, document: Document) -> bytes:

@@ -8,12 +8,14 @@ from rmctl.controllers.fleet.changes import Block, Unblock
 from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
 """A reason, as the placer reports it, and its source. The source is empty if this controller set the reason."""
+DRAINED = "Drained"
 MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
 """Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 
@@ -67,7 +69,9 @@ def no_schedule_rows(
     return (*own, *sorted(others, key=lambda row: (row.reason, row.by)))
 
 
-def schedulable_condition(node: Node, rows: Sequence[NoSchedule], capacity: Mapping[str, Amount]) -> Condition:
+def schedulable_condition(
+    node: Node, rows: Sequence[NoSchedule], capacity: Mapping[str, Amount], drain: Drain | None = None
+) -> Condition:
     """Return the Schedulable condition. A drain determines the reason; otherwise the first row does.
 
     A node without rows is still unschedulable if it is overcommitted.
@@ -97,6 +101,8 @@ def schedulable_condition(node: Node, rows: Sequence[NoSchedule], capacity: Mapp
             )
         case (reason, _, _) if reason == DRAINING:
             remedy = f"Run `rmctl uncordon {node.name}` to allow new jobs"
+            if drain is not None and drain.status.phase == "done" and not drain.is_active:
+                return condition("Schedulable", False, DRAINED, f"was drained by {by}, and stays cordoned. {remedy}")
             return condition("Schedulable", False, "Draining", f"is cordoned by {by}. {remedy}")
         case ("dedicated", _, tenant):
             return condition("Schedulable", False, "Dedicated", f"is dedicated to {tenant}")

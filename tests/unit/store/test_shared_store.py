@@ -12,13 +12,17 @@ import pytest
 
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.runtime.effect_workers import EffectWorkers
 from rmctl.controllers.runtime.membership import Membership
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.effect import Applied, Effect
 from rmctl.resources.records.resource_usage import Consumption
 from rmctl.store import effects, job_usage, nodes, queue, resources, workflow_runs
+from rmctl.store.capacity import unheard
 from rmctl.store.cluster import servers, streams
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.connection import PostgresConnection
@@ -228,6 +232,22 @@ def test_a_lost_server_cannot_keep_a_node_that_connects_later(a, b, clock) -> No
     hello(a, 1)
     other.renew()
     assert b.write(lambda tx: streams.find_server(tx, "box")) is None
+
+
+def test_a_node_is_unheard_only_once_the_server_that_holds_its_stream_is_lost(a, b, clock) -> None:
+    def is_unheard(tx) -> bool:
+        return unheard.is_marked(resources.get(tx, Ref("node", "box")).status.conditions)
+
+    join(a, clock)
+    connected = NodeStatus(conditions=(condition("Ready", True, "Connected"),))
+    node = a.write(lambda tx: resources.create(tx, Ref("node", "box"), {"pool": "p"}))
+    a.write(lambda tx: resources.replace_status(tx, node, connected))
+    hello(a, 1)
+    other = join(b, clock)
+    Manager(b, clock, {}, []).take_over()
+    assert not b.write(is_unheard)
+    outlive(other, clock)
+    assert b.write(is_unheard)
 
 
 def test_a_database_outage_does_not_mark_servers_as_lost(a, b, clock) -> None:

@@ -140,7 +140,7 @@ def test_a_list_page_reads_only_its_own_rows(fleet):
         fleet.index.read(tx)
         counted = CountingTx(tx)
         list_page(counted, fleet.index.read(counted), JOB, parse_params({"q": "channel", "sort": "name"}))
-    assert (counted.statements, counted.rows) == (2, 51)
+    assert (counted.statements, counted.rows) == (5, 51)  # three of the statements look for unheard nodes
 
 
 class CountingTx:
