@@ -37,7 +37,7 @@ STABLE_REASONS = frozenset(
     {"WaitingForReservation", "Running", "Completed", "Dormant", "NoFit", "Queued", "Dropped", "Broken", "Scheduled"}
 )
 """Ready reasons that a job may keep indefinitely."""
-RESTARTING_REASONS = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
+RESTARTING_REASONS = frozenset({"Starting", "Recovering", "JobNotReady", "CrashLooping", "NoFit"})
 """Additional reasons allowed for a job that keeps exiting."""
 MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost"})
 """A paused or halted rollout can leave a job on a version that cannot start. Volumes are lost with their instance."""
@@ -51,6 +51,7 @@ STABLE_BUNDLE_REASONS = frozenset(
         "Broken",
         "JobDropped",
         "RollingOut",
+        "RolloutFailed",
         "Scheduled",
         "WaitingForJob",
         "WaitingForReservation",
