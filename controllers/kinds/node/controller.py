@@ -237,7 +237,7 @@ def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
             events=(Event("NodeReleased", "is empty and was not terminated, because it is self-registered"),)
         )
     builder = builder.adding(changes=schedulable.block_changes(reasons, view.blocks, node.name))
-    report = schedulable.schedulable_condition(node, rows, status.capacity)
+    report = schedulable.schedulable_condition(node, rows, status.capacity, view.drain)
     return builder.with_status(no_schedule=rows, released=released).reporting(report)
 
 

@@ -17,6 +17,7 @@ from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
 from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
 from rmctl.resources.values import changed
+from rmctl.store.capacity import unheard
 
 LOST_ANNOTATION = "rmctl/lost"
 """The time at which an operator declared the node lost. A later heartbeat overrides it."""
@@ -71,13 +72,14 @@ def assess_liveness(
     previous, still_silent = node.status, _is_still_silent(node, facts)
     last = max(facts.last_heartbeat, started)
     silent_after = _silent_after(facts, timeouts)
-    if not still_silent and now < last + silent_after:
+    declared = _is_unheard(node, facts) and LOST_ANNOTATION in node.annotations and _is_abandoned(node, facts)
+    if not still_silent and not declared and now < last + silent_after:
         can_poll_slowly = facts.connected and now + NEAR_TIMEOUT_SECONDS < last + facts.silent_seconds
         silent_at = last + silent_after
         return Liveness(
             "running", next_check=max(silent_at, now + HEALTHY_POLL_SECONDS) if can_poll_slowly else silent_at
         )
-    began = last + silent_after if now <= last + silent_after + DETECTION_SLACK_SECONDS else now
+    began = min(last + silent_after, now) if now <= last + silent_after + DETECTION_SLACK_SECONDS else now
     since = previous.silent_since if still_silent and previous.silent_since is not None else began
     if previous.phase == "lost" and still_silent:
         return Liveness("lost", since, previous.lost_at, abandoned=previous.given_up or _is_abandoned(node, facts))
@@ -91,6 +93,10 @@ def assess_liveness(
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
         return Liveness("silent", since, braked=True, next_check=now + BRAKED_POLL_SECONDS)
     return Liveness("lost", since, now, abandoned=abandoned)
+
+
+def _is_unheard(node: Node, facts: NodeFacts) -> bool:
+    return not facts.connected and unheard.is_marked(node.status.conditions)
 
 
 def _is_still_silent(node: Node, facts: NodeFacts) -> bool:
@@ -124,6 +130,8 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
         case "running" if facts is not None and facts.inventory.problem:
             remedy = f"Stop the agent and restart it with the command printed by `rmctl node join {node.name}`"
             return condition("Ready", False, "AgentFailed", f"cannot run jobs: {facts.inventory.problem}. {remedy}")
+        case "running" if facts is not None and _is_unheard(node, facts):
+            return unheard.NOT_READY
         case "running":
             return condition("Ready", True, "Connected", "is connected")
         case "silent" if liveness.braked:
