@@ -248,7 +248,7 @@ def _with_conditions(
         }
     )
     stalled = _stalled(service, status, problem, held)
-    looping = _crash_looping(down, len(nodes))
+    looping = _crash_looping(list(nodes.items()), len(nodes))
     stopped = len(jobs) - len(nodes)
     ready = _ready(service, status, stalled, stopped=stopped, looping=looping is not None, held=held, wait=wait)
     return status.model_copy(
@@ -256,8 +256,8 @@ def _with_conditions(
     )
 
 
-def _crash_looping(down: Sequence[tuple[str, Job | None]], desired: int) -> Condition | None:
-    for_nodes = ((name, conditions.find(job.status.conditions, "CrashLooping")) for name, job in down if job)
+def _crash_looping(jobs: Sequence[tuple[str, Job | None]], desired: int) -> Condition | None:
+    for_nodes = ((name, conditions.find(job.status.conditions, "CrashLooping")) for name, job in jobs if job)
     looping = [name for name, crash_loop in for_nodes if crash_loop is not None and crash_loop.status == "True"]
     if not looping:
         return None
@@ -294,7 +294,7 @@ def _ready(
     if stalled is not None:
         not_updated = f"; {counted(held, 'node')} not updated" if held else ""
         return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{not_updated}")
-    if running < desired:
+    if running < desired or looping:
         reason = "CrashLooping" if looping else "Starting"
         return condition("Ready", False, reason, f"is running on {running} of {counted(desired, 'node')}{first}{more}")
     if status.updated < desired or status.rollout.is_active:
