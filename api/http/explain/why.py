@@ -11,7 +11,7 @@ from starlette.routing import Route
 from rmctl.api.http import messages
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice
-from rmctl.api.http.presentation import with_live_status
+from rmctl.api.http.presentation import as_shown, with_live_status
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
@@ -54,7 +54,8 @@ class Why(RouteGroup):
 
 def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_ONLY) -> Report:
     """Combine the presenter's findings with the sections common to all kinds: children, conditions, effects, events."""
-    presenter = present(with_live_status(tx, resource), tx.now)
+    resource, owned = with_live_status(tx, resource), as_shown(tx, resources.children(tx, resource.uid))
+    presenter = present(resource, tx.now)
     findings = presenter.explain(tx, sources)
     headline, steps = findings.headline or presenter.headline(), findings.steps or (presenter.command("describe"),)
     sections = (
@@ -63,7 +64,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
         _open_effects(tx, resource.uid),
         _recent_events(tx, resource.uid),
     )
-    children = tuple(present(child, tx.now).status_row() for child in resources.children(tx, resource.uid))
+    children = tuple(present(child, tx.now).status_row() for child in owned)
     details = (*presenter.details(tx), Section("children", "Children", children))
     if turn_message := bulk_apply_notice(tx, resource.ref):
         headline, steps = f"{turn_message}.", (f"rmctl reconcile {resource.ref}",)

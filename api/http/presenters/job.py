@@ -11,7 +11,9 @@ from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.messages import retry_command
 from rmctl.resources import conditions
+from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
+from rmctl.resources.health import assess
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Clock, Job, LastExit, Run
@@ -29,7 +31,7 @@ from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.records.progress import QUEUED
 from rmctl.store import nodes, resources
-from rmctl.store.capacity import ledger
+from rmctl.store.capacity import ledger, unheard
 from rmctl.store.db.transaction import Tx
 
 OUTPUT_LINES = 5
@@ -391,7 +393,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     ready = conditions.find(job.status.conditions, "Ready")
     if (
         node is not None
-        and node.status.phase in machines.UNREACHABLE_PHASES
+        and (node.status.phase in machines.UNREACHABLE_PHASES or unheard.is_marked(node.status.conditions))
         and (ready is None or ready.status != "True")
     ):
         return (f"rmctl describe {node.ref}", node_data.mark_lost_command(tx, node.name))
@@ -400,7 +402,9 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         return (f"rmctl edit {job.belongs_to}", _restart_command(tx, job))
     if job.status.node and not job.spec.active:
         return (f"rmctl start {name}",)
-    match ready.reason if ready else "":
+    match assess("job", job.status.conditions).reason:
+        case "Exited":
+            return (command("logs", Name(job.ref)), command("restart", job.ref))
         case "NoFit" if job.spec.node_service:
             return (f"rmctl why node/{job.spec.node}",)
         case "NoFit" if machines.backoffs_for(tx, job).rows:
