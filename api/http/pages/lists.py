@@ -132,7 +132,7 @@ def list_page(
     return ListPage(
         kind.name,
         kind.plural,
-        _headline(kind, len(all_lines), sum(line.kind == kind.name for line in lines.problems(now))),
+        _headline(kind, len(all_lines), [line for line in lines.unsettled.values() if line.kind == kind.name], now),
         params.query,
         params.state,
         params.project,
@@ -200,11 +200,13 @@ def _invalid_cursor() -> Exception:
     return bad_request("after: invalid pagination cursor")
 
 
-def _headline(kind: Kind, total: int, problems: int) -> str:
+def _headline(kind: Kind, total: int, unsettled: Sequence[StatusEntry], now: float) -> str:
     if not total:
         return f"There are no {kind.plural} yet."
-    if problems:
+    if problems := sum(line.is_problem(now) for line in unsettled):
         return f"{problems:,} of {total:,} {kind.plural} {'needs' if problems == 1 else 'need'} attention."
+    if changing := sum(line.health.is_unready and not line.is_finished for line in unsettled):
+        return f"{changing:,} of {total:,} {kind.plural} {'is' if changing == 1 else 'are'} being updated."
     return f"All {total:,} {kind.plural} are healthy." if total > 1 else f"The only {kind.name} is healthy."
 
 

@@ -20,6 +20,9 @@ PREDICATES = {
     "NoFit": ("is waiting for a node", "are waiting for a node"),
     "CrashLooping": ("keeps crashing", "keep crashing"),
     "Recovering": ("is restarting", "are restarting"),
+    "Exited": ("has exited", "have exited"),
+    "RolloutFailed": ("has a halted rollout", "have halted rollouts"),
+    "Unheard": ("has not reconnected", "have not reconnected"),
     "Dropped": ("has failed", "have failed"),
     "NodeSilent": ("is on {node}, which is not responding", "are on {node}, which is not responding"),
     "Silent": ("is not responding", "are not responding"),
@@ -70,20 +73,25 @@ class Cause(NamedTuple):
 
 
 def causes(lines: StatusSnapshot, now: float) -> tuple[Cause, ...]:
-    """Return the causes, most severe first. An owner is omitted if its child has a problem, which is more specific."""
+    """Return the causes, most severe first.
+
+    An owner is omitted if its child has a problem, which is more specific, unless its rollout has halted.
+    """
     problems = lines.problems(now)
     owners = {line.owner for line in problems}
     groups = defaultdict(list)
     for line in sorted(problems, key=lambda line: (line.project, line.name)):
-        if line.uid not in owners:
+        if line.uid not in owners or line.reason == "RolloutFailed":
             groups[Key(line.kind, line.reason, line.node if line.reason in CAUSED_BY_NODE else "")].append(line)
     return tuple(_cause(key, groups[key], now) for key in sorted(groups, key=lambda key: _rank(lines, groups[key])))
 
 
 def _rank(lines: StatusSnapshot, group: Sequence[StatusEntry]) -> tuple[int, int, float]:
-    """Sort key: outages first, then stalled resources, then the rest; larger groups first within each level."""
+    """Sort key: halted rollouts, outages, stalled resources, then the rest; larger groups first within each level."""
     owners = (lines.unsettled.get(line.owner or "") for line in group)
-    if any(line is not None and line.down for line in (*group, *owners)):
+    if group[0].reason == "RolloutFailed":
+        level = -1
+    elif any(line is not None and line.down for line in (*group, *owners)):
         level = 0
     elif any(line.stalled for line in group):
         level = 1

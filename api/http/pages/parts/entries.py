@@ -10,20 +10,19 @@ from typing import NamedTuple
 from rmctl.api.http.pages.parts.charts import Bar, JobShare, bar
 from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.render import page_url
-from rmctl.api.http.presentation import read_tiers
+from rmctl.api.http.presentation import as_shown, read_tiers
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.presenters.node import UNITS
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.resources.records import event_document
-from rmctl.controllers.fleet.status_index import StatusEntry, entry_of
+from rmctl.controllers.fleet.status_index import StatusEntry, doubted, entry_of
 from rmctl.resources.durations import format_age
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import display_ref
-from rmctl.resources.records import progress
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.messages import scoped, shortened
 from rmctl.store import listing, resources
-from rmctl.store.capacity import ledger
+from rmctl.store.capacity import ledger, unheard
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 from rmctl.store.events import EventRecord
@@ -92,11 +91,11 @@ def read_resources(tx: Tx, lines: Iterable[StatusEntry]) -> list[tuple[StatusEnt
 
     Their status entries are rebuilt from the rows, because the index may be newer than `tx`.
     """
-    uids, stored = [line.uid for line in lines], {}
+    uids, stored, workloads = [line.uid for line in lines], {}, unheard.workloads(tx)
     for row in listing.rows_of(tx, uids):
         with suppress(Corrupt):
             resource = resource_of(row)
-            stored[row.uid] = entry_of(row), resource
+            stored[row.uid] = doubted(entry_of(row), workloads), resource
     return [stored[uid] for uid in uids if uid in stored]
 
 
@@ -110,13 +109,13 @@ def read_rows(tx: Tx, lines: Iterable[StatusEntry], named: Sequence[CustomColumn
 
 def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[Entry, ...]:
     tiers = read_tiers(tx) if any(isinstance(resource, Node) for resource in stored) else NO_TIERS
-    return tuple(_entry(resource, tx.now, tiers) for resource in stored)
+    return tuple(_entry(resource, tx.now, tiers) for resource in as_shown(tx, stored))
 
 
 def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     presenter = present(resource, now)
     ready, reason, where, detail = presenter.summary(tiers)
-    if progress.is_problem(resource.ref.kind, ready, reason, stalled=presenter.is_stalled):
+    if presenter.ready.is_unready:
         look = "unsure" if ready == "Unknown" else "bad"
     else:
         look = "good" if ready == "True" else "idle"
