@@ -19,6 +19,7 @@ CONDITION_NAMES = frozenset(
     RunFailed RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling
     SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable
     Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
+    Drained Exited JobNotReady Unheard
     CatalogDegraded LookupFailed NoMatchingTypes TasksFailed
     Complete TimeLimit DependencyFailed WaitingForJob GangFailed WaitingForGang WaitingForReservation
     DependencyBlocked ProjectLimit Queued

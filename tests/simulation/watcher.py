@@ -28,6 +28,7 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.notifications import EffectDue, EffectFinished, Released, Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.disruption_laws import DisruptionLaws
 from tests.simulation.drain_laws import DrainLaws
+from tests.simulation.health_laws import HealthLaws
 from tests.simulation.list_laws import ListLaws
 from tests.simulation.machine import Process
 from tests.simulation.move_laws import MoveLaws
@@ -66,6 +67,7 @@ class Watcher:
         self.disruptions = DisruptionLaws(world)
         self.rollouts = RolloutLaws(world)
         self.lists = ListLaws(world)
+        self.health = HealthLaws(world)
         self.clouds = world.machines.cloud_laws
         self.owners: dict[str, Bundle | NodeService] = {}
         self._commands: set[tuple[str, str]] = set()
@@ -94,6 +96,7 @@ class Watcher:
         moving = self._moving()
         self._follow(notifications)
         self._follow_commands(notifications)
+        self.health.follow(notifications)
         if EffectFinished(*CANCELLED_START) in notifications:
             self._check_cancelled_starts()
         for laws in self._world.feature_laws:
@@ -371,6 +374,7 @@ class Watcher:
         while True:
             self._world.scheduler.sleep(CHECK_SECONDS)
             self._check_instances()
+            self.health.check()
             if self.clouds is not None:
                 self.clouds.check()
             if self._world.seconds_since_fault() > CHECK_SECONDS:

@@ -113,7 +113,7 @@ def test_a_bundle_restart_proceeds_one_replica_at_a_time() -> None:
 
 
 def test_an_unschedulable_backup_is_reported_with_advice() -> None:
-    """The message is the same before and after the ready timeout."""
+    """The advice is the same before and after the ready timeout."""
     stage = changed(update={"readyTimeoutSeconds": 60})
     stage.run()
     unfit = "no node fits: 1 node has 0 vCPU free, 1 needed"
@@ -128,7 +128,8 @@ def test_an_unschedulable_backup_is_reported_with_advice() -> None:
     stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m")
-    assert stage.condition_tuple() == ("False", "NoFit", held)
+    halt = stage.bundle.status.rollout.halt.message
+    assert stage.condition_tuple() == ("False", "RolloutFailed", f"has halted: {halt}; 1 of 2 jobs unchanged; {held}")
 
 
 def test_a_deletion_blocked_by_an_unresponsive_node_suggests_a_remedy() -> None:
