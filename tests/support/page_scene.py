@@ -142,7 +142,7 @@ def _hostile_job(tx: Tx) -> None:
     bundle = resources.get(tx, Ref("bundle", LONG, "blue"))
     spec, failing = (
         a_job_spec("encode", bundle=LONG, pool="cloud"),
-        condition("Ready", False, "Exited", f"exit 1; run `rmctl restart encode`: {HOSTILE}"),
+        condition("Ready", False, "Failing", f"exit 1; run `rmctl restart encode`: {HOSTILE}"),
     )
     job = put(tx, HOSTILE_JOB, spec, failing, owner=bundle.uid, phase="backoff", node=LONG)
     ledger.reserve(tx, Allocation("hostile", job.uid, job.ref, "i-2", "cloud", LONG, 8000))
