@@ -1,4 +1,4 @@
-"""Suggested commands. Each is built from references, so that it acts on the right project when it is pasted."""
+"""Builds suggested commands from references, so that they act on the right project when pasted."""
 
 from __future__ import annotations
 

@@ -1,3 +1,7 @@
+"""Suggested commands carry their project."""
+
+from __future__ import annotations
+
 import pytest
 
 from rmctl.resources.commands import Name, command, quoted
