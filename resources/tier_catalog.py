@@ -65,6 +65,8 @@ class TierCatalog(Frozen):
     """The ID that the query's image resolved to."""
     problems: dict[Part, str] = Field(default_factory=dict)
     """The provider's error for each part that failed in the last refresh. Those parts retain their previous values."""
+    retries_subnets: bool = False
+    """Whether launches wait for the subnets' zones, because their lookup has just failed with a transient error."""
     revision: int = 0
     """Changes whenever the fields above do. 0 if the catalog has not been stored."""
     refreshed_at: float | None = None

@@ -9,6 +9,8 @@ import shlex
 import threading
 import time
 from contextlib import ExitStack
+from copy import copy
+from functools import partial
 from http.client import HTTPConnection
 from typing import Any, NamedTuple
 
@@ -23,6 +25,7 @@ ACCOUNT = "123456789012"
 POLL_SECONDS = 0.2
 BOOT_SECONDS = 3.0
 """Simulated delay between an instance's launch and the start of its agent."""
+SHUTTING_DOWN = "shutting-down"
 AUTHORIZATION = f"AWS4-HMAC-SHA256 Credential=demo/20260101/{REGION}/ec2/aws4_request, SignedHeaders=host, Signature=0"
 """moto uses this header to identify the requested service. It does not verify the signature."""
 
@@ -83,13 +86,14 @@ class Ec2:
         self._cleanup.close()
 
     def _sync_instances(self) -> None:
-        """Start an agent for each launched instance, and stop the agent of each terminated instance."""
+        """Start an agent for each launched instance, and shut down each instance that is being terminated."""
         nodes: dict[str, str | None] = {}
         launched: dict[str, float] = {}
         while not self._stopping.wait(POLL_SECONDS):
             now = time.monotonic()
             for instance in self._backend.all_instances():
-                is_running = instance.state == "running"
+                state = instance.state
+                is_running = state == "running"
                 if (
                     is_running
                     and instance.id not in nodes
@@ -100,6 +104,8 @@ class Ec2:
                 if not is_running and node is not None:
                     nodes[instance.id] = None
                     self._processes.stop_node(node)
+                if state == SHUTTING_DOWN:
+                    type(instance).terminate(instance)
 
     def _boot(self, instance: Any) -> str | None:
         """Start an instance's agent and return its node name.
@@ -108,6 +114,7 @@ class Ec2:
         """
         if not instance.user_data:
             return None
+        instance.terminate = partial(_begin_shutdown, instance)
         boot = read_user_data(base64.b64decode(str(instance.user_data)).decode())
         environment = {**boot.environment, ENDPOINT_VARIABLE: self._metadata_url}
         try:
@@ -116,3 +123,12 @@ class Ec2:
             print_info(f"{instance.id} did not boot: {error}")
             return None
         return boot.node
+
+
+def _begin_shutdown(instance: Any) -> Any:
+    """Replace moto's immediate termination, which would report an instance as terminated while its jobs still run."""
+    state = instance._state
+    previous = copy(state)
+    if state.name == "running":
+        state.name, state.code = SHUTTING_DOWN, 32
+    return previous

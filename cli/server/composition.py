@@ -129,7 +129,7 @@ class Server:
             self._store,
             self._environment,
             {controller.kind: controller for controller in CONTROLLERS},
-            [failpoint.wrap(driver) if settings.kill_at else driver, *machine_drivers, self._message_driver()],
+            [failpoint.wrap(each) for each in (driver, *machine_drivers, self._message_driver())],
             effect_workers=settings.effect_workers,
             gather_seconds=GATHER_SECONDS,
             timer_slack_seconds=TIMER_SLACK_SECONDS,

@@ -56,7 +56,7 @@ class Failpoint:
         self.reach("in-schema-migration")
 
     def wrap(self, driver: EffectDriver) -> EffectDriver:
-        return FailpointDriver(driver, self)
+        return FailpointDriver(driver, self) if self._name else driver
 
 
 class FailpointDriver:

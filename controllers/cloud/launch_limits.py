@@ -34,7 +34,7 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
             f"fix the job or the tier's `machine`, or retry with `{retry_command(job)}`"
         )
         for tier in (elastic if refusals else ())
-        if (refusal := refusals.get(_image_of(tier, supply))) is not None
+        if (refusal := refusals.get(image_of(tier, supply))) is not None
     }
 
 
@@ -75,6 +75,7 @@ def machine_image(instance: InstanceDescription) -> str:
     return fingerprint([settings, instance.model_dump(mode="json", include={"root_volume"})])[:16]
 
 
-def _image_of(tier: Tier, supply: Supply) -> str:
+def image_of(tier: Tier, supply: Supply) -> str:
+    """Return the `machine_image` of the instances that the tier launches now."""
     shapes = supply.shapes(tier)
     return machine_image(describe(tier, shapes[0], supply.catalog(tier))) if shapes else ""

@@ -1,6 +1,6 @@
-"""Launch and terminate requests for cloud instances, and the error codes that providers return.
+"""Requests to launch, check and terminate cloud instances, and the error codes that providers return.
 
-`launch_effect` and `terminate_effect` build the effects. The drivers in `controllers/providers/machines` apply them.
+The functions here build the effects. The drivers in `controllers/providers/machines` apply them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,11 @@ from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.model import Bool, Count, Frozen, Text
 from rmctl.resources.records.effect import Effect
 
-RUN, TERMINATE = "RunMachine", "TerminateMachine"
+RUN, CHECK, TERMINATE = "RunMachine", "CheckMachine", "TerminateMachine"
+SHUTTING_DOWN = "SHUTTING_DOWN"
+"""The code of an open check whose instance is being terminated, and may still be running jobs."""
+POWERED_OFF = "POWERED_OFF"
+"""The code of a rejected check whose instance was terminated from within, which a job may have caused."""
 ENDED_ANNOTATION = "rmctl/machine-ended"
 """Set on a node to record when its instance was first found to be gone."""
 UNREACHABLE_BACKOFF_SECONDS = 180.0
@@ -99,7 +103,8 @@ class CloudInstance:
     node: str
     effect: str
     """The id of the effect that launched the instance."""
-    state: Literal["starting", "running", "stopped", "ended"]
+    state: Literal["starting", "running", "stopped", "ending", "ended"]
+    """An `ending` instance can no longer be kept, but its processes may still be running."""
     launched_at: float
     reason: RejectionCode | None = None
     """Why the instance ended, unless it was terminated on request. Capacity errors can surface after the launch."""
@@ -107,11 +112,13 @@ class CloudInstance:
     tags: Mapping[str, str] = field(default_factory=dict)
     instance_type: str = ""
     zone: str = ""
+    shut_down_itself: bool = False
+    """Whether its own operating system started the termination. Only EC2 reports this."""
 
     @property
     def exists(self) -> bool:
         """True if the instance still exists, and may therefore incur charges."""
-        return self.state != "ended"
+        return self.state not in ("ending", "ended")
 
 
 def launch_effect(provider: str, number: int, request: MachineRequest) -> Effect:
@@ -124,6 +131,16 @@ def terminate_effect(provider: str, number: int, node: str, provider_id: str) ->
     """Return the effect that terminates a node's instance."""
     request = {"node": node, "providerId": provider_id}
     return Effect(TERMINATE, f"terminate/{number}", provider, request, target=node)
+
+
+def check_effect(provider: str, last_heartbeat: float, node: str, region: str, provider_id: str) -> Effect:
+    """Return the effect that polls a node's instance, and is applied once the instance has ended.
+
+    Each silence gets its own key, so an answer never outlives the next heartbeat. `provider_id` is empty if the launch
+    was never confirmed.
+    """
+    request = {"node": node, "region": region, "providerId": provider_id}
+    return Effect(CHECK, f"check/{round(last_heartbeat * 1000)}", provider, request, target=node)
 
 
 def client_token(effect: str, request: Mapping[str, object]) -> str:

@@ -42,8 +42,8 @@ def mass_failure(nodes: Iterable[Node], now: float) -> Silence:
 
 
 def is_reclaimed(node: Node) -> bool:
-    """Return True if the provider has announced that it will reclaim the instance."""
-    return node.labels.get(INTERRUPTION_LABEL) == "spot-interruption"
+    """Return True if the provider has announced that it will reclaim the instance, or is already doing so."""
+    return node.status.reclaimed or node.labels.get(INTERRUPTION_LABEL) == "spot-interruption"
 
 
 def is_machine_ending(node: Node) -> bool:

@@ -38,7 +38,7 @@ def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
     for tier in pool.spec.tiers:
         query = query_of(tier, scheduling.regions.get(tier.kind, "")) if tier.kind in scheduling.catalogs else None
         catalog = EMPTY if query is None else stored.get(tier.name, EMPTY)
-        if query is not None and catalog.query != query:
+        if query is not None and (catalog.query != query or catalog.retries_subnets):
             if query.is_essential or not has_new_spec(tx, pool.ref):
                 awaits = awaits or tier.name
             else:

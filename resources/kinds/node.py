@@ -262,7 +262,10 @@ class NodeStatus(Status):
     idle_since: Instant | None = None
     """When the launched instance became idle. The tier's `idleSeconds` is measured from this time."""
     given_up: bool = False
-    """Whether an operator has declared the node permanently lost with `rmctl node lost`."""
+    """Whether an operator has declared the node permanently lost with `rmctl node lost`, or its cloud instance has been
+    terminated."""
+    reclaimed: bool = False
+    """Whether the provider is terminating the cloud instance, or has done so, without a request from rmctl."""
 
 
 class Node(Resource[NodeSpec, NodeStatus]):

@@ -38,8 +38,10 @@ _costs = prepared(
     .where(machines.c.pool == bindparam("pool"))
     .group_by(machines.c.tier)
 )
-_unconnected = prepared(
-    select(machines.c.node).where(machines.c.node.not_in(select(node_facts.c.node))).order_by(machines.c.node)
+_new = prepared(
+    select(machines.c.node)
+    .where(machines.c.node.not_in(select(node_facts.c.node)) | (machines.c.ordered_at > bindparam("since")))
+    .order_by(machines.c.node)
 )
 _select_backoffs = prepared(
     select(sold_out)
@@ -120,9 +122,9 @@ def costs(tx: Tx, pool: str) -> dict[str, TierCost]:
     return {row.tier: TierCost(row.per_hour, row.unpriced) for row in tx.execute(_costs, {"pool": pool})}
 
 
-def list_unconnected(tx: Tx) -> tuple[str, ...]:
-    """Return the names of the launched nodes whose agents have never connected."""
-    return tuple(row.node for row in tx.execute(_unconnected))
+def list_new(tx: Tx, since: float) -> tuple[str, ...]:
+    """Return the names of the nodes that were launched after `since`, or whose agents have never connected."""
+    return tuple(row.node for row in tx.execute(_new, {"since": since}))
 
 
 def mark_unavailable(tx: Tx, place: LaunchBackoff) -> None:

@@ -14,6 +14,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
 from rmctl.store.capacity import ledger
+from rmctl.store.capacity.machines import list_unavailable
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
@@ -110,6 +111,45 @@ def test_gpu_jobs_move_to_a_new_instance_and_get_its_real_devices(fleet: Elastic
     wait_for_drain(fleet, node)
     (agent,) = (agent for name, agent in fleet.agents.items() if name != node)
     assert ([command.devices for command in agent.starts], len(fleet.cloud.instances)) == ([("GPU-7",)] * 2, 2)
+
+
+def test_an_image_without_a_gpu_driver_is_launched_once(fleet: ElasticFleet) -> None:
+    gpus = {"gpus": [{"model": "T4", "count": 1}]}
+    types = [{**SMALL, **gpus, "instanceType": name} for name in ("g4dn.xlarge", "g4dn.2xlarge")]
+    tiers = [a_tier(name, zones=ZONES, candidateInstanceTypes=[*types, SMALL]) for name in ("spot", "od")]
+    fleet.apply(POOL, a_pool(tiers=tiers))
+    fleet.apply(BUNDLE, a_bundle(a_job_entry(requirements={"requiredGpuCapacity": 1})))
+    fleet.advance(4 * BOOT_SECONDS, step=BOOT_SECONDS)
+    assert len(fleet.cloud.instances) == 1
+    assert "check that its image has a GPU driver" in fleet.condition(JOB)[1]
+    avoided = {
+        (entry.tier, entry.instance_type) for entry in fleet.store.write(lambda tx: list_unavailable(tx, "local"))
+    }
+    assert avoided == {(tier, shape["instanceType"]) for tier in ("spot", "od") for shape in types}
+
+
+@pytest.mark.parametrize("failure", ["late", "THROTTLED", "UNKNOWN"])
+def test_a_spot_notice_is_not_used_up_by_a_failing_tier(fleet: ElasticFleet, failure: str) -> None:
+    types = [{**SMALL, "instanceType": name} for name in ("m5.large", "c5.large", "r5.large")]
+    spot = a_tier(zones=ZONES, candidateInstanceTypes=types)
+    on_demand = a_tier("od", region="eu-west-1", zones=["eu-west-1a"])
+    node = start(fleet, a_pool(tiers=[spot, on_demand]), a_job_entry(migrationStrategy="overlap"))
+    if failure == "late":
+        fleet.site.late_failures = dict.fromkeys(ZONES, "NO_CAPACITY")
+    else:
+        fleet.cloud.outages[spot["region"]] = failure
+    fleet.write(lambda tx: interruptions.record(tx, node, {"deadline": rfc3339(fleet.clock.time + 120)}))
+    for _ in range(5):
+        fleet.advance(10, step=5)
+        fleet.boot_watch.poll()
+    status = fleet.get(JOB).status
+    assert (status.tier, status.phase, status.restarts.reclaimed) == ("od", "running", 0)
+
+
+def test_the_zone_is_recorded_for_an_instance_that_connects_before_it_is_polled(fleet: ElasticFleet) -> None:
+    node = start(fleet, a_pool(tiers=[a_tier(zones=[])]), a_job_entry())
+    fleet.boot_watch.poll()
+    assert fleet.get(f"node/{node}").status.zone in ZONES
 
 
 def test_a_job_leaves_a_booting_instance_that_is_drained(fleet: ElasticFleet) -> None:

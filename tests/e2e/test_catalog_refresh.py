@@ -30,6 +30,7 @@ from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, REGION, ZONES, CatalogEc2, denied
+from tests.support.cloud_sites import ec2_error
 from tests.support.cloud_stage import FLEET, Clouds, clouds_in
 from tests.support.fake_environment import FakeClock
 from tests.support.waiting import until
@@ -202,6 +203,29 @@ def test_a_backup_is_launched_in_a_subnet_of_another_zone(server: Server, ec2: C
     server.refresh()
     locations = sorted((node.spec.zone, node.spec.subnet) for node in server.launched(2))
     assert (locations, ec2.actions) == (list(zip(ZONES[:2], subnets, strict=True)), ["ec2:DescribeSubnets"])
+
+
+@pytest.mark.parametrize("error", [(503, "RequestLimitExceeded"), (500, "InternalError")])
+def test_launches_wait_for_the_retry_of_a_subnet_lookup(
+    server: Server, ec2: CatalogEc2, error: tuple[int, str]
+) -> None:
+    subnets = [ec2.subnet_in(zone) for zone in ZONES[:2]]
+    ec2.errors["DescribeSubnets"] = ec2_error(*error, "try again")
+    server.apply_pool({**DECLARED, "machine": {"image": AMI, "subnets": subnets}})
+    retry_seconds = server.refresh()
+    server.run_job(policy={"sameAz": "forbid"})
+    assert "waiting for aws to report its subnets' zones" in server.condition(JOB, "Unschedulable", "NoFit")
+    ec2.errors.clear()
+    server.refresh(after=retry_seconds)
+    assert sorted(node.spec.zone for node in server.launched(2)) == list(ZONES[:2])
+
+
+def test_launches_stop_waiting_for_a_subnet_lookup_that_keeps_failing(server: Server, ec2: CatalogEc2) -> None:
+    ec2.errors["DescribeSubnets"] = ec2_error(503, "RequestLimitExceeded", "try again")
+    server.apply_pool({**DECLARED, "machine": {"image": AMI, "subnets": ["subnet-1"]}})
+    server.run_job()
+    server.refresh(after=server.refresh(after=server.refresh()))
+    assert [(node.spec.subnet, node.spec.zone) for node in server.launched()] == [("subnet-1", None)]
 
 
 def test_a_pool_without_catalog_permissions_still_launches_and_reports_the_error(

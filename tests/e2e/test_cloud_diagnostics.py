@@ -92,8 +92,10 @@ def test_a_launch_that_fails_after_its_response_has_a_reason_and_a_message(stage
 
 @OCI
 def test_the_reason_is_known_while_the_instance_is_still_terminating(stage: CloudStage, cloud: Cloud) -> None:
-    stage.site.ended_state, stage.site.late_failures["AD-1"] = "TERMINATING", "NO_CAPACITY"
-    assert cloud.find(stage.region, launch(stage, cloud)).reason == "NO_CAPACITY"
+    name = launch(stage, cloud)
+    stage.world.end(name, "NO_CAPACITY", shutdown_seconds=10)
+    machine = cloud.find(stage.region, name)
+    assert (machine.state, machine.reason) == ("ending", "NO_CAPACITY")
 
 
 @OCI

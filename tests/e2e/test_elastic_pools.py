@@ -10,11 +10,14 @@ import base64
 import json
 import re
 import shlex
+import signal
 from urllib.parse import parse_qs
 
 import pytest
 
+from rmctl.controllers.runtime.environment import Threads
 from tests.simulation.cloud import Fault
+from tests.support.cloud_servers import server_of
 from tests.support.cloud_sites import Ec2
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
@@ -121,6 +124,20 @@ def test_a_deleted_node_is_terminated_once_its_job_has_moved_to_another_machine(
     assert get(fleet, "job/web/primary/app")["status"]["node"] == second
 
 
+@pytest.mark.parametrize(("point", "launched"), [("before-apply", 0), ("after-apply", 1)])
+def test_an_instance_is_launched_once_after_a_crash_at_a_kill_point(point, launched):
+    site = Ec2(Threads())
+    with server_of(site, kill_at=point) as fleet:
+        pool = FLEET.split("---")[0]
+        spare = "apiVersion: rmctl/v1\nkind: spare-pool\nmetadata: {name: cloud}\n"
+        spare += "spec: {pool: cloud, targetCount: 1, shape: {instanceType: m5.large, region: eu-central-1}}\n"
+        fleet.rmctl("apply", "-f", "-", stdin=f"{pool}---\n{spare}")
+        assert (fleet._processes[0].wait(), len(site.world.instances)) == (-signal.SIGKILL, launched)
+        fleet.server("--config", str(fleet.directory / "server.toml"))
+        until(lambda: [node["status"]["phase"] for node in get(fleet, "nodes")["items"]] == ["booting"])
+        assert len(site.world.instances) == 1
+
+
 def test_a_restored_server_adopts_its_instances_before_launching_more(cloud):
     """The backup predates the instance, so its node is adopted and the reapplied job runs there."""
     fleet, site = cloud
@@ -197,13 +214,13 @@ def test_a_gpu_job_is_rescheduled_if_its_instance_boots_without_a_gpu(cloud):
     )
     assert fleet.rmctl("apply", "-f", "-", stdin=manifest).code == 0
     without_gpu = boot(fleet, until(lambda: launches(site))[0])
+    backoffs = until(lambda: get(fleet, "pool/cloud")["status"]["tiers"][0].get("backoff"))
+    reason = f"{without_gpu} reported 0 of the 1 GPUs that the pool declares; check that its image has a GPU driver"
+    assert [(backoff.get("zone") or None, backoff["reason"]) for backoff in backoffs] == [(None, reason)]
+    assert fleet.rmctl("apply", "-f", "-", stdin=manifest.replace("ami-12c6146b", "ami-1812bb61")).code == 0
     second = until(lambda: launched if len(launched := launches(site)) == 2 else [])[1]
     events = fleet.rmctl("events", "--for", "job/web/primary/app").out
     assert f"is leaving {without_gpu}: it has 0 gpu free, 1 needed" in events
-    backoffs = get(fleet, "pool/cloud")["status"]["tiers"][0]["backoff"]
-    assert [(backoff["zone"], backoff["reason"]) for backoff in backoffs] == [
-        ("eu-central-1a", f"{without_gpu} reported 0 of the 1 GPUs that the pool declares")
-    ]
     (fleet.directory / "gpus.json").write_text('[{"id": "GPU-7", "class": "gpu", "attributes": {"gpuModel": "T4"}}]')
     node = boot(fleet, second, "--devices", str(fleet.directory / "gpus.json"))
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0

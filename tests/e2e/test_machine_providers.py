@@ -34,6 +34,7 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path, clouds: Clouds) -> Ite
 
 
 def test_an_instance_is_launched_listed_and_terminated(stage: CloudStage) -> None:
+    stage.world.odds = Odds(shutdown_seconds=10)
     stage.launch()
     run = stage.finish()
     (machine,) = stage.driver.list_all(stage.region)
@@ -42,9 +43,11 @@ def test_an_instance_is_launched_listed_and_terminated(stage: CloudStage) -> Non
     stage.record_effect(terminate_effect(stage.provider, 1, "m1", machine.provider_id))
     assert stage.finish("terminate/1").state == "applied"
     assert ([listed.state for listed in stage.driver.list_all(stage.region)], stage.world.live_instances) == (
-        ["ended"],
+        ["ending"],
         [],
     )
+    stage.clock.time += 10
+    assert [listed.state for listed in stage.driver.list_all(stage.region)] == ["ended"]
 
 
 @pytest.mark.parametrize("restarts", [False, True])

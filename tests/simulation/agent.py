@@ -80,6 +80,7 @@ class SimAgent:
         self.connected_at: float | None = None
         """When the server welcomed the agent, on the monotonic clock; None while it is disconnected."""
         self.slow_until = 0.0
+        self.is_shutting_down = False
         self._ended = False
         self._journal: dict[str, tuple[str, ApplyResult | None]] = {}
         self._stopped: set[str] = set()
@@ -145,6 +146,19 @@ class SimAgent:
             self.world.watcher.moves.ended |= self.machine.processes.keys()
             self.machine.processes.clear()
             self._last = 0
+
+    def shut_down(self, seconds: float, *, agent_first: bool) -> None:
+        """Begin a shutdown that takes `seconds`. Under systemd the agent stops first; otherwise it stays to the end."""
+        self.is_shutting_down = True
+        if agent_first:
+            self.kill()
+            self._ended = True
+
+        def power_off() -> None:
+            self.is_shutting_down = False
+            self.end()
+
+        self.world.scheduler.later(seconds, power_off)
 
     def end(self) -> None:
         """Shut down the machine permanently."""

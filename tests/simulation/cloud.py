@@ -42,6 +42,8 @@ class Odds:
     lag_seconds: float = 0.0
     boot_seconds: float = 0.0
     least_boot_seconds: float = 0.0
+    shutdown_seconds: float = 0.0
+    """How long an instance keeps running after its termination was accepted."""
     settle_seconds: float = 40.0
     """Upper bound on the time until a call has taken effect and is visible in listings."""
 
@@ -60,6 +62,9 @@ class SimInstance:
     boots: bool = True
     protected: bool = False
     ended: bool = False
+    """Whether it is shutting down or terminated."""
+    off_at: float = 0.0
+    """When the shutdown finishes."""
     reason: RejectionCode | None = None
     zone: str = ""
     fails_at: float = math.inf
@@ -152,10 +157,14 @@ class CloudWorld:
             self.failed_lookups[region] += 1
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
 
-    def end(self, machine: str, reason: RejectionCode | None = None) -> None:
+    def end(self, machine: str, reason: RejectionCode | None = None, *, shutdown_seconds: float = 0.0) -> None:
         """Terminate an instance from the provider's side, as in a crash or a reclaim."""
         self.instances[machine].ended = True
         self.instances[machine].reason = reason
+        self.instances[machine].off_at = self.environment.monotonic() + shutdown_seconds
+
+    def is_off(self, instance: SimInstance) -> bool:
+        return instance.ended and instance.off_at <= self.environment.monotonic()
 
     def _call(self, action: Action, target: LaunchCall | str) -> SimInstance:
         self._wait()
@@ -227,6 +236,8 @@ class CloudWorld:
             raise CallFailed("PROTECTED", f"simulated: {machine} is protected")
         if self.termination_refusal is not None and not instance.ended:
             raise CallFailed(self.termination_refusal, f"simulated: the termination of {machine} is refused")
+        if not instance.ended:
+            instance.off_at = self.environment.monotonic() + self.odds.shutdown_seconds
         self._destroy(machine)
         instance.ended = True
         return instance
@@ -295,11 +306,12 @@ class SimulatedCloud(Cloud):
 
     def _machine(self, instance: SimInstance) -> CloudInstance:
         running = instance.runs_from <= self._world.environment.monotonic()
+        ended: Any = "ended" if self._world.is_off(instance) else "ending"
         return CloudInstance(
             provider_id=f"{instance.region}/{instance.id}",
             node=instance.tags[NODE_TAG],
             effect=instance.tags[EFFECT_TAG],
-            state="ended" if instance.ended else "running" if running else "starting",
+            state=ended if instance.ended else "running" if running else "starting",
             launched_at=instance.launched_at,
             reason=instance.reason,
             tags=instance.tags,

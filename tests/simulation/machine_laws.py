@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import select
 
 from rmctl.controllers.kinds.node.machine import is_managed
+from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.resources.kinds.node import Node
 from rmctl.store import effects, resources
@@ -49,6 +50,20 @@ class MachineLaws:
         claims = [claim.id for claim in watcher.allocations.values() if claim.node == agent.name and not claim.service]
         if claims and not watcher.is_lost(agent.name) and not watcher.drains.forced_drain_timed_out(agent.name):
             self._world.fail(f"the instance of {agent.name} was terminated while holding {claims}")
+
+    def forking(self, command: StartJob) -> None:
+        """A job with `onDisconnect: stop` or `hold` does not start while it still runs on a terminating machine.
+
+        The exceptions are a move that overlaps by design, and a node that an operator has declared lost.
+        """
+        world = self._world
+        job = world.watcher.jobs.get(command.job_uid)
+        if job is None or "replace" in (job.spec.on_disconnect, command.spec.on_disconnect):
+            return
+        for node in (node for node in world.nodes if node.is_shutting_down and node.name not in world.client.abandoned):
+            for old in (process.facts for process in node.machine.alive() if process.facts.uid == job.uid):
+                if not world.watcher.moves.may_overlap(command.instance, old.id):
+                    world.fail(f"{command.instance} starts while {old.id} runs on {node.name}, which is shutting down")
 
     def written(self, node: Node) -> None:
         if is_managed(node):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.agent.notices import POLL_SECONDS
@@ -32,6 +33,7 @@ AUDIT_SECONDS = 30.0
 BOOT_POLL_SECONDS = 1.0
 SHORTAGE_SECONDS = (2.0, 10.0, 30.0)
 """How long a set of zones stays out of capacity."""
+SHUTDOWN_SECONDS = (1.0, 6.0, 12.0)
 
 
 class Machines:
@@ -48,6 +50,8 @@ class Machines:
         """The notice in each instance's metadata service, by instance ID."""
         if odds is not None:
             self.settle_seconds = odds.settle_seconds
+            seconds, self.agent_stops_first = draw_shutdown(world.seed)
+            odds = replace(odds, shutdown_seconds=odds.shutdown_seconds or seconds)
             self.cloud = CloudWorld(
                 world.outside, odds, create=self._create, destroy=self._destroy, on_launch_call=self._on_launch_call
             )
@@ -108,11 +112,14 @@ class Machines:
         return f"i-{len(self.cloud.instances) + 1:017x}"
 
     def _destroy(self, machine: str) -> None:
-        if machine in self._agents:
-            self.laws.terminating(self._agents[machine])
+        assert self.cloud is not None
+        agent, seconds = self._agents.get(machine), self.cloud.odds.shutdown_seconds
+        if agent is not None and not agent.is_shutting_down:
+            self.laws.terminating(agent)
             if self.cloud_laws is not None:
-                self.cloud_laws.idle.terminating(self._agents[machine].name)
-            self._switch_off(machine)
+                self.cloud_laws.idle.terminating(agent.name)
+            agent.shut_down(seconds, agent_first=self.agent_stops_first)
+            self._world.scheduler.later(seconds, lambda: self._switch_off(machine))
 
     def _switch_off(self, machine: str) -> None:
         agent = self._agents.pop(machine, None)
@@ -183,6 +190,12 @@ class Machines:
             self.cloud.full = set(random.sample(ZONES, random.choice([0, 0, 1, 2, 3])))
             self._world.scheduler.sleep(random.choice(SHORTAGE_SECONDS))
         self.cloud.full = set()
+
+
+def draw_shutdown(seed: int) -> tuple[float, bool]:
+    """Draw how long a run's instances take to shut down, and whether their agents stop first."""
+    random = Random(f"shutdown {seed}")
+    return random.choice(SHUTDOWN_SECONDS), random.random() < 0.5
 
 
 def join_token(effect: str) -> str:

@@ -11,8 +11,8 @@ from rmctl.store.capacity.machines import MACHINE_FINALIZER
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from tests.simulation.agent import SimAgent
-from tests.simulation.cloud import CloudWorld, LaunchCall, SimulatedCloud
-from tests.simulation.machines import join_token
+from tests.simulation.cloud import CloudWorld, LaunchCall, Odds, SimulatedCloud
+from tests.simulation.machines import draw_shutdown, join_token
 
 SPEC = {"pool": "local", "provider": "aws", "region": "here", "instanceType": "small"}
 
@@ -22,7 +22,10 @@ class Rented:
 
     def __init__(self, tx: Tx, agent: SimAgent, outside: Environment) -> None:
         self._agent = agent
-        self._cloud = CloudWorld(outside, create=self._switch_on, destroy=self._switch_off)
+        seconds, self._agent_stops_first = draw_shutdown(agent.world.seed)
+        self._cloud = CloudWorld(
+            outside, Odds(shutdown_seconds=seconds), create=self._switch_on, destroy=self._switch_off
+        )
         agent.kill()
         node_credentials.spend(tx, agent.token)
         resources.create(tx, Ref("node", agent.name), SPEC, finalizers=(MACHINE_FINALIZER,))
@@ -37,5 +40,6 @@ class Rented:
             self._agent.start()
         return "i-1"
 
-    def _switch_off(self, _machine: str) -> None:
-        self._agent.end()
+    def _switch_off(self, machine: str) -> None:
+        if not self._cloud.instances[machine].ended:
+            self._agent.shut_down(self._cloud.odds.shutdown_seconds, agent_first=self._agent_stops_first)

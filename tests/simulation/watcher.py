@@ -325,6 +325,7 @@ class Watcher:
         """Another instance of the job may run only on a node that was disconnected when this one was placed."""
         self.peers.forking(command)
         self.disruptions.forking(command)
+        self._world.machines.laws.forking(command)
         if self.clouds is not None:
             self.clouds.forking(agent, command)
         for node in self._world.nodes:

@@ -18,7 +18,7 @@ from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.preview import explain
-from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
+from rmctl.controllers.providers.agent_commands import Command, StartJob, StartPrepared, StopJob
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch
@@ -59,6 +59,8 @@ class Agent:
         self.made = cloud_instance
         self.node = cloud_instance.tags[NODE_TAG]
         self.stops = True
+        self.outlives_instance = False
+        """Whether it stays connected although its provider reports the instance as terminated."""
         self.commands: list[Command] = []
         self.instances: dict[str, Instance] = {}
         self.reports = 0
@@ -74,7 +76,10 @@ class Agent:
         match command:
             case StartJob():
                 identity = (command.job_uid, command.instance, command.instance_key, self.node, command.attempt)
-                changed = Instance(*identity, "ready", started_at=now, ready_at=now, at=now, job=command.job)
+                changed = Instance(*identity, "prepared", at=now, job=command.job)
+                changed = changed if command.prepare else replace(changed, state="ready", started_at=now, ready_at=now)
+            case StartPrepared():
+                changed = replace(self.instances[command.instance], state="ready", started_at=now, ready_at=now, at=now)
             case StopJob() if self.stops and command.instance in self.instances:
                 changed = replace(self.instances[command.instance], state="exited", signal=15, at=now)
             case _:
@@ -100,7 +105,7 @@ class CascadeStage:
         self.restart()
 
     def restart(self) -> None:
-        """Restart the server with no in-memory state. Only valid before the first agent connects."""
+        """Restart the server with no in-memory state. Agents stay disconnected until `connect`."""
         self.driver = MachineDriver(self._cloud, self.clock, fleet=FLEET, join_token=join_token)
         self._connections = Connections()
         self._manager = Manager(
@@ -110,6 +115,7 @@ class CascadeStage:
             [self.driver, AgentDriver(self._connections)],
             scheduling=Scheduling(clouds=frozenset({self.kind}), agents="server.invalid:7443"),
         )
+        self.store.writer._hooks.clear()  # the previous server's reconciler
         self._manager.take_over()
         self._manager.fleet.hydrate()
         self.store.add_commit_hook(self._manager.reconciler)
@@ -157,6 +163,20 @@ class CascadeStage:
                 return
         raise AssertionError("the controllers did not converge")
 
+    def connect(self, agent: Agent) -> None:
+        address = f"10.0.0.{list(self.agents).index(agent.node) + 1}"
+        inventory = Inventory(2000, 2, 4096, address, agent.made.request.zone or "")
+        alive = tuple(instance for instance in agent.instances.values() if instance.alive)
+        credential, token = f"the-credential-of-{agent.node}-which-is-long", join_token(agent.made.tags[EFFECT_TAG])
+        hello = Hello(agent.node, "boot-1", inventory, alive, credential, token, report_seq=agent.reports)
+        self._connections.register(agent.node, agent)
+        assert isinstance(self._facts.hello(hello), Welcomed)
+        self._facts.retry_effects([agent.node])
+
+    def disconnect(self, agent: Agent) -> None:
+        if self._connections.unregister(agent.node, agent):
+            self._facts.disconnected(agent.node)
+
     def get(self, ref: Ref) -> Any:
         with self.store.read() as tx:
             return resources.find(tx, ref)
@@ -200,7 +220,7 @@ class CascadeStage:
     def _execute_commands(self) -> bool:
         commands = [(agent, agent.commands.pop(0)) for agent in self.agents.values() for _ in list(agent.commands)]
         for agent, command in commands:
-            assert isinstance(command, StartJob | StopJob)
+            assert isinstance(command, StartJob | StartPrepared | StopJob)
             self._connections.resolve(agent.node, command.effect, Applied(command.instance))
             workers = self._manager.effects[1]
             workers._store_all(workers._drain_results())
@@ -218,14 +238,10 @@ class CascadeStage:
         for instance in self.world.live_instances:
             if instance.tags[NODE_TAG] not in self.agents and self.boots(instance):
                 agent = self.agents[instance.tags[NODE_TAG]] = Agent(instance)
-                inventory = Inventory(2000, 2, 4096, f"10.0.0.{len(self.agents)}", instance.request.zone or "")
-                hello = Hello(agent.node, "boot-1", inventory, join_token=join_token(instance.tags[EFFECT_TAG]))
-                self._connections.register(agent.node, agent)
-                assert isinstance(self._facts.hello(hello), Welcomed)
-                self._facts.retry_effects([agent.node])
+                self.connect(agent)
         for agent in self.agents.values():
-            if agent.made.ended and self._connections.unregister(agent.node, agent):
-                self._facts.disconnected(agent.node)
+            if self.world.is_off(agent.made) and not agent.outlives_instance:
+                self.disconnect(agent)
 
 
 @contextmanager

@@ -12,12 +12,14 @@ from tests.support.fleet import Fleet, a_fleet
 
 
 @contextmanager
-def server_of(site: Site) -> Iterator[Fleet]:
+def server_of(site: Site, kill_at: str = "") -> Iterator[Fleet]:
     with a_fleet() as fleet, served(site) as endpoint:
         table = _aws(fleet.directory) if isinstance(site, Ec2) else _oci(fleet.directory)
         settings = fleet.directory / "server.toml"
         settings.write_text(f'agentAddress = "unix:{fleet.directory}/agents.sock"\n\n{table}endpoint = "{endpoint}"\n')
+        fleet.environment |= {"RM_SERVER_KILLAT": kill_at} if kill_at else {}
         fleet.server("--config", str(settings))
+        fleet.environment.pop("RM_SERVER_KILLAT", None)
         yield fleet
 
 

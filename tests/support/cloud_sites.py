@@ -27,7 +27,7 @@ from xml.etree import ElementTree as ET
 from rmctl.controllers.cloud.provider_requests import MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.store.environment import Environment
-from tests.simulation.cloud import CloudWorld, LaunchCall, SimInstance
+from tests.simulation.cloud import CloudWorld, LaunchCall, Odds, SimInstance
 from tests.support.cloud_models import (
     BadRequest,
     check_launch_instance,
@@ -80,6 +80,7 @@ OCI_ERRORS = {
     "UNKNOWN": (500, "InternalError", "An internal error occurred."),
 }
 OCI_CONSOLE_DEFAULT_BYTES = 10_240
+SHUTDOWN_SECONDS = 2.0
 NUMBERS = itertools.count(1)
 
 
@@ -116,7 +117,8 @@ class Site(ABC):
     """An HTTP API for a simulated cloud. `requests` records every call's action or method, and its body."""
 
     def __init__(self, environment: Environment) -> None:
-        self.world = CloudWorld(environment, create=self.create, destroy=self.destroy)
+        odds = Odds(shutdown_seconds=SHUTDOWN_SECONDS)
+        self.world = CloudWorld(environment, odds, create=self.create, destroy=self.destroy)
         self.drops = False
         """Whether to drop the connection instead of returning an error whose outcome is unknown."""
         self.canned_replies: deque[Reply] = deque()
@@ -223,6 +225,7 @@ class Ec2(Site):
         """Launch requests, keyed by client token and also by instance ID."""
         self.launches: list[dict[str, Any]] = []
         """The parameters of each valid RunInstances call, merged over its launch template."""
+        self.state_reasons = dict(EC2_STATE_REASONS)
         self.nitro = True
         """Whether instances support `Latest` in GetConsoleOutput."""
         reset = {"REQUEST_METHOD": "POST", "PATH_INFO": "/moto-api/reset", "SERVER_NAME": "localhost"}
@@ -249,7 +252,7 @@ class Ec2(Site):
                 return _xml(action, "<instancesSet/>")
             case "DescribeInstances":
                 listed = {instance.id: instance for instance in self.world.listed(region)}
-                return _edited(self._forward(environ, body), listed)
+                return self._edited(self._forward(environ, body), listed)
             case "DescribeImages":
                 for image in parameters.get("ImageIds", ()):
                     require(image.startswith("ami-"), "InvalidAMIID.Malformed", f"{image} is not an image ID")
@@ -361,6 +364,22 @@ class Ec2(Site):
     def destroy(self, machine: str) -> None:
         self._ask(machine, "TerminateInstances")
 
+    def _edited(self, reply: Reply, listed: Mapping[str, SimInstance]) -> Reply:
+        """Hide the instances that are not visible yet, and add state reasons to the terminated ones."""
+        tree = ET.fromstring(reply.body)  # noqa: S314  it comes from this process
+        space = tree.tag.partition("}")[0] + "}"
+        for machines in tree.iter(f"{space}instancesSet"):
+            for item in list(machines):
+                instance = listed.get(item.findtext(f"{space}instanceId", ""))
+                if instance is None:
+                    machines.remove(item)
+                elif instance.ended:
+                    number, name = ("48", "terminated") if self.world.is_off(instance) else ("32", "shutting-down")
+                    _set(item, space, "instanceState", {"code": number, "name": name})
+                    code = self.state_reasons[instance.reason]
+                    _set(item, space, "stateReason", {"code": code, "message": f"{code}: ended"})
+        return reply._replace(body=ET.tostring(tree))
+
     def _described(self, machine: str) -> Reply:
         """Build the RunInstances response from the instance's current state, so that retries get the same instance."""
         reply = self._ask(machine, "DescribeInstances")
@@ -401,22 +420,6 @@ def _tags(form: Mapping[str, str]) -> dict[str, str]:
     return {key: form[f"TagSpecification.1.Tag.{number}.Value"] for number, key in keys}
 
 
-def _edited(reply: Reply, listed: Mapping[str, SimInstance]) -> Reply:
-    """Hide the instances that are not visible yet, and add state reasons to the terminated ones."""
-    tree = ET.fromstring(reply.body)  # noqa: S314  it comes from this process
-    space = tree.tag.partition("}")[0] + "}"
-    for machines in tree.iter(f"{space}instancesSet"):
-        for item in list(machines):
-            instance = listed.get(item.findtext(f"{space}instanceId", ""))
-            if instance is None:
-                machines.remove(item)
-            elif instance.ended:
-                _set(item, space, "instanceState", {"code": "48", "name": "terminated"})
-                code = EC2_STATE_REASONS[instance.reason]
-                _set(item, space, "stateReason", {"code": code, "message": f"{code}: ended"})
-    return reply._replace(body=ET.tostring(tree))
-
-
 def _set(item: ET.Element, space: str, name: str, values: Mapping[str, str]) -> None:
     for old in item.findall(f"{space}{name}"):
         item.remove(old)
@@ -435,8 +438,6 @@ class OciSite(Site):
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
-        self.ended_state = "TERMINATED"
-        """Set to TERMINATING to keep terminated instances in that state."""
         self.capture_state = "SUCCEEDED"
         """The state that console histories reach."""
         self.histories: dict[str, str] = {}
@@ -550,7 +551,7 @@ class OciSite(Site):
         )
 
     def _instance(self, instance: SimInstance) -> dict[str, Any]:
-        state = self.ended_state if instance.ended else "RUNNING"
+        state = "TERMINATED" if self.world.is_off(instance) else "TERMINATING" if instance.ended else "RUNNING"
         created = datetime.fromtimestamp(instance.launched_at, UTC).isoformat()
         return {
             **json.loads(instance.request.user_data),

@@ -23,9 +23,11 @@ from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
+from rmctl.controllers.providers.machines.booting import BootWatch
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -168,6 +170,7 @@ class ElasticFleet:
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]
         self.audit = MachineAudit(self.store, self.clock, [machines])
+        self.boot_watch = BootWatch(self.store, RetryingWriter(self.store, self.clock), [machines])
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
         self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=SCHEDULING)
         self.manager.take_over()
@@ -226,7 +229,7 @@ class ElasticFleet:
 
     def _sync_agents_with_instances(self) -> None:
         for agent in list(self.agents.values()):
-            if agent.machine is not None and agent.machine.ended:
+            if agent.machine is not None and self.cloud.is_off(agent.machine):
                 self.disconnect(agent.name)
         for machine in self.cloud.live_instances:
             if (

@@ -151,7 +151,7 @@ def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None
     With `onDisconnect: replace`, the instance is also considered ended as soon as its node disconnects while the
     machine is being terminated.
     """
-    gone = node.terminating_since is not None and not node.connected
+    gone = node.terminating_since is not None and not (node.connected or node.may_reconnect)
     if gone and spec.on_disconnect == "replace" and not spec.node_service:
         return True
     return node.lost and (node.abandoned or may_replace_lost_instance(spec.on_disconnect, start))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
+from rmctl.controllers.fleet.node_loss import is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
@@ -74,9 +75,17 @@ class NodeState:
     """Why the cloud instance failed to start, or did not start in time."""
     terminating_since: float | None = None
     """When termination of the machine was requested."""
+    reclaimed: bool = False
+    """The provider is terminating the machine, or has done so, without a request from rmctl."""
+    may_reconnect: bool = False
+    """The server has just started, so the agent may be running although it is not connected."""
     instance: InstanceDescription | None = None
     """Set if the node was launched by an elastic tier."""
     created_at: float = 0.0
+
+    @property
+    def is_ending(self) -> bool:
+        return self.reclaimed or self.terminating_since is not None
 
 
 @dataclass(frozen=True)
@@ -137,7 +146,7 @@ class JobView:
     ended_launches: frozenset[str] = frozenset()
     """The nodes in `status.launches` whose instances have ended or are being terminated."""
     interrupted: frozenset[str] = frozenset()
-    """The job's nodes that are about to be reclaimed."""
+    """The job's nodes that have been reclaimed, or are about to be."""
     urgent: frozenset[str] = frozenset()
     """The interrupted nodes that are certain to be reclaimed. Their jobs do not wait for other moves."""
     abandoned: frozenset[str] = frozenset()
@@ -239,7 +248,7 @@ def _is_placed_early(job: Job, siblings: Sequence[Job], reader: FleetReader) -> 
 
 def _has_ended(name: str, reader: FleetReader) -> bool:
     node = reader.by_name(Node, name)
-    return node is None or node.deleting or node.status.given_up or node.status.terminate is not None
+    return node is None or node.deleting or node.status.given_up or is_machine_ending(node)
 
 
 def _is_changing(job: Job) -> bool:
@@ -291,7 +300,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         instances=instances,
         effects=effects,
         nodes=nodes,
-        interrupted=frozenset(interruptions),
+        interrupted=frozenset(interruptions).union(name for name, node in nodes.items() if node.reclaimed),
         urgent=frozenset(name for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"),
         drains=drains,
         evicting=terminating | ending,
@@ -381,10 +390,11 @@ def _interruptions(names: Iterable[str], reader: FleetReader) -> dict[str, Inter
 
 def _find_node(name: str, reader: FleetReader) -> NodeState | None:
     node = reader.by_name(Node, name)
-    return None if node is None else node_state(node, reader.facts(name))
+    just_started = reader.now < reader.server_started_at + RECONNECT_SECONDS
+    return None if node is None else node_state(node, reader.facts(name), just_started=just_started)
 
 
-def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
+def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = False) -> NodeState:
     status = node.status
     since = status.silent_since
     connected = facts is not None and facts.connected
@@ -403,6 +413,8 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
         machine=_describe_instance(node) if facts is None else "",
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
         terminating_since=None if status.terminate is None else status.terminate.issued_at,
+        reclaimed=status.reclaimed,
+        may_reconnect=just_started and not silent,
         instance=node.spec.instance,
         created_at=node.created_at,
     )

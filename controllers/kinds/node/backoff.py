@@ -2,10 +2,12 @@
 
 A failure blocks only the options that it affects. Once a tier's failures have used up a fraction of its provision
 timeout, the whole tier is skipped briefly, so that jobs reach later tiers however many types and zones the tier has.
+If a job must leave its node by a deadline, the time until then takes the place of a longer provision timeout.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,6 +15,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.instance_description import place_of
+from rmctl.controllers.cloud.launch_limits import image_of, machine_image
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.kinds.node.machine import shape_of
@@ -41,7 +44,7 @@ EC2_OWN_QUOTA = re.compile(r"dl|hpc|inf|mac|trn|[fgpux]")
 @dataclass(frozen=True)
 class LaunchFailure:
     code: str
-    """A `RejectionCode`, BOOT_TIMEOUT, THROTTLED or UNREACHABLE."""
+    """A `RejectionCode`, BOOT_TIMEOUT, THROTTLED, UNREACHABLE or SKIPPED."""
     message: str
     """The provider's error message, if there is one."""
     problem: str
@@ -74,15 +77,22 @@ RULES: Mapping[str, BackoffRule] = {
     UNREACHABLE: BackoffRule(Scope.TIER, UNREACHABLE_BACKOFF_SECONDS),
     THROTTLED: BackoffRule(Scope.TIER, 180.0),
     BOOT_TIMEOUT: BackoffRule(Scope.PLACE, 300.0),
+    SKIPPED: BackoffRule(Scope.TIER, MIN_SKIP_SECONDS),
 }
 
 
 def after_launch_failure(
-    failure: LaunchFailure, seconds: float, node: Node, pool: PoolSpec | None, supply: Supply, now: float
+    failure: LaunchFailure,
+    seconds: float,
+    node: Node,
+    pool: PoolSpec | None,
+    supply: Supply,
+    now: float,
+    deadline: float = math.inf,
 ) -> tuple[LaunchBackoff, ...]:
     """Return the backoff entries to store for a failed launch. Existing entries are never shortened.
 
-    `seconds` is how long the launch took to fail.
+    `seconds` is how long the launch took to fail. `deadline` is when a job that waited for it will be evicted.
     """
     tier = None if pool is None else pool.tier(node.spec.tier or "")
     if pool is None or tier is None:
@@ -96,8 +106,14 @@ def after_launch_failure(
         for instance_type, place in _affected(rule.scope, node, pool, tier, supply)
     )
     entries = _merged(supply.launch_backoffs, (changed(first, wasted_seconds=seconds), *others))
-    entries = _merged(entries, tuple(_skipped_tiers(pool, entries, now)))
+    entries = _merged(entries, tuple(_skipped_tiers(pool, entries, now, deadline)))
     return tuple(entry for entry in entries if entry not in supply.launch_backoffs)
+
+
+def is_out_of_time(seconds: float, tier: Tier, pool: PoolSpec | None, time_left: float) -> bool:
+    """Return True if a launch that has been retried for this long must make way for a later tier."""
+    has_later_tier = pool is not None and tier in pool.tiers and bool(_later_tiers(pool, tier))
+    return has_later_tier and seconds >= TIER_BUDGET_FRACTION * time_left
 
 
 def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBackoff, ...]:
@@ -114,14 +130,22 @@ def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBac
 
 
 def after_missing_gpus(
-    node: Node, planned: Sequence[Device], reported: Sequence[Device], now: float
+    node: Node, planned: Sequence[Device], reported: Sequence[Device], pool: PoolSpec | None, supply: Supply, now: float
 ) -> tuple[LaunchBackoff, ...]:
-    """Avoid a type if an instance has just connected with fewer GPUs than were planned."""
+    """Avoid a type if an instance has just connected with fewer GPUs than were planned.
+
+    No GPUs at all suggest a missing driver, so every GPU type that would boot the same image is avoided too.
+    """
     actual = sum(device.kind == "gpu" for device in reported)
     if not are_planned(device.id for device in planned) or actual >= len(planned):
         return ()
     reason = f"{node.name} reported {actual} of the {len(planned)} GPUs that the pool declares"
-    return (_undersized(node, place_of(node.spec), reason, now),)
+    if actual or pool is None or node.spec.instance is None:
+        return (_undersized(node, reason, now),)
+    own = _undersized(node, f"{reason}; check that its image has a GPU driver", now)
+    tiers = (tier for tier in pool.tiers if image_of(tier, supply) == machine_image(node.spec.instance))
+    shapes = ((tier, shape) for tier in tiers for shape in supply.shapes(tier) if shape.gpus)
+    return _merged((own,), [changed(own, tier=tier.name, instance_type=shape.instance_type) for tier, shape in shapes])
 
 
 def after_overstatement(
@@ -147,7 +171,7 @@ def after_overstatement(
     ):
         if actual < declared and max(claimed, default=before.get(name, 0.0)) > actual:
             reason = f"{shape.instance_type} declares {declared:g} {unit}, but the instance has {actual:g}"
-            return (_undersized(node, "", reason, now),)
+            return (_undersized(node, reason, now),)
     return ()
 
 
@@ -204,7 +228,9 @@ def _quota_of(provider: str, instance_type: str) -> str:
     return "standard" if own is None else own[0]
 
 
-def _skipped_tiers(pool: PoolSpec, entries: Sequence[LaunchBackoff], now: float) -> Iterator[LaunchBackoff]:
+def _skipped_tiers(
+    pool: PoolSpec, entries: Sequence[LaunchBackoff], now: float, deadline: float
+) -> Iterator[LaunchBackoff]:
     """Yield the tiers to skip. Every failure in the pool renews the skips, because a failure reschedules a job.
 
     A tier is skipped only in favor of later tiers that have wasted less time. Otherwise the last tier could hold a job
@@ -216,8 +242,9 @@ def _skipped_tiers(pool: PoolSpec, entries: Sequence[LaunchBackoff], now: float)
     ends: dict[str, float] = {}
     for tier in reversed(pool.tiers):
         preferred = [later.name for later in _later_tiers(pool, tier) if wasted[later.name] < wasted[tier.name]]
-        if preferred and wasted[tier.name] >= TIER_BUDGET_FRACTION * tier.provision_timeout_seconds:
-            seconds = max(SKIP_FRACTION * tier.provision_timeout_seconds, MIN_SKIP_SECONDS)
+        timeout = min(tier.provision_timeout_seconds, deadline - now)
+        if preferred and wasted[tier.name] >= TIER_BUDGET_FRACTION * timeout:
+            seconds = max(SKIP_FRACTION * timeout, MIN_SKIP_SECONDS)
             ends[tier.name] = max(ends.get(name, now) for name in preferred) + seconds
             worst = max(failures[tier.name], key=lambda entry: entry.wasted_seconds)
             reason = f"later tiers are tried first: {worst.reason}"
@@ -230,6 +257,6 @@ def _merged(existing: Sequence[LaunchBackoff], new: Sequence[LaunchBackoff]) -> 
     return tuple({(entry.tier, entry.instance_type, entry.place): entry for entry in by_end}.values())
 
 
-def _undersized(node: Node, place: str, reason: str, now: float) -> LaunchBackoff:
+def _undersized(node: Node, reason: str, now: float) -> LaunchBackoff:
     spec = node.spec
-    return LaunchBackoff(spec.pool, spec.tier or "", spec.instance_type or "", place, now + UNDERSIZED_SECONDS, reason)
+    return LaunchBackoff(spec.pool, spec.tier or "", spec.instance_type or "", "", now + UNDERSIZED_SECONDS, reason)

@@ -19,10 +19,12 @@ from rmctl.controllers.kinds.node import (
     machine,
     phases,
     schedulable,
+    shutdown,
     termination,
 )
 from rmctl.controllers.kinds.node.launch import Launch
 from rmctl.controllers.kinds.node.phases import Liveness
+from rmctl.controllers.kinds.node.shutdown import Shutdown
 from rmctl.controllers.kinds.node.view import NodeView, observe
 from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.messages import counted
@@ -45,7 +47,7 @@ from rmctl.resources.values import changed
 
 CONDITIONS = ("Ready", "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained")
 """Condition types, in the order in which the status lists them."""
-EMPTY, UNKNOWN = NodeStatus(), Liveness("prospective")
+EMPTY, UNKNOWN, NO_SHUTDOWN = NodeStatus(), Liveness("prospective"), Shutdown()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +59,7 @@ class DecisionBuilder(Builder[NodeStatus]):
     status: NodeStatus = EMPTY
     """Starts empty. The previous status is `node.status`."""
     liveness: Liveness = UNKNOWN
+    shutdown: Shutdown = NO_SHUTDOWN
     launch: Launch | None = None
     """Set until the agent of a launched instance connects."""
     conditions: tuple[Condition, ...] = ()
@@ -105,14 +108,19 @@ def follow_launch(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
-    """Set the phase from the node's launch state or heartbeats."""
+    """Set the phase from the node's launch state or heartbeats, and ask the provider about a silent instance."""
     node, view, now = builder.node, builder.view, builder.now
     if builder.launch is not None:
         liveness = Liveness(builder.launch.phase, next_check=builder.launch.next_check)
     else:
         started = view.server_started_at
         liveness = phases.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
-        liveness = phases.abandon(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
+        ending = shutdown.assess(node, view, liveness)
+        liveness = phases.abandon(node, liveness, now, terminated=ending.is_over, occupied=bool(view.allocations))
+        builder = changed(builder, shutdown=ending).with_status(reclaimed=ending.reclaimed)
+        builder = builder.adding(
+            effects=filter(None, (ending.check,)), cancel=shutdown.obsolete_checks(ending, view.effects)
+        )
     builder = (
         changed(builder, liveness=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
     )
@@ -180,7 +188,7 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
     single_use = termination.single_use_job(node, view.single_use)
-    reclaimed = view.interruption is not None or machine.is_launch_rejected(view.effects)
+    reclaimed = view.interruption is not None or builder.shutdown.has_begun
     after_loss = termination.after_loss(
         node, builder.liveness.lost_at, allocations, view.keep_lost_seconds, now, reclaimed=reclaimed
     )
@@ -278,6 +286,8 @@ def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
     ready = phases.ready_condition(node, builder.liveness, view.silence, view.facts)
     if builder.launch is not None:
         ready = builder.launch.ready
+    elif builder.shutdown.has_begun and builder.liveness.phase != "running" and not status.given_up:
+        ready = phases.shutting_down_condition(builder.liveness)
     if ready.status == "True":
         devices = find(builder.conditions, "DevicesUnhealthy")
         problem = f"; {devices.message}" if devices and devices.status == "True" else ""
@@ -288,7 +298,7 @@ def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
 def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the resources whose status depends on this node, such as its jobs, its pool and its drain."""
     node, view, status = builder.node, builder.view, builder.status
-    pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(node, view, status)
+    pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(builder)
     refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
     if concerns_jobs:
         refs += sorted({allocation.owner for allocation in view.allocations})
@@ -327,6 +337,7 @@ def _launch_view(view: NodeView) -> launch.LaunchView:
         supply=view.supply,
         has_allocations=bool(view.allocations),
         server_started_at=view.server_started_at,
+        deadline=view.deadline,
     )
 
 
@@ -365,7 +376,7 @@ def _undersized_backoffs(
         return ()
     shape = machine.shape_of(node, view.pool_spec)
     too_small = backoff.after_overstatement(node, shape, view.allocations, view.facts.inventory, now)
-    return too_small + backoff.after_missing_gpus(node, view.devices, devices, now)
+    return too_small + backoff.after_missing_gpus(node, view.devices, devices, view.pool_spec, view.supply, now)
 
 
 def _device_events(node: Node, report: Condition | None) -> Iterator[Event]:
@@ -394,15 +405,17 @@ def _claimed(status: NodeStatus) -> str:
     return claimed + counted(len(status.jobs), "job")
 
 
-def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
+def _concerns_jobs(builder: DecisionBuilder) -> bool:
     """Return True if the node has changed in a way that affects its jobs or its interruption."""
+    node, view, status = builder.node, builder.view, builder.status
     before, after = (
-        (snapshot.phase, snapshot.given_up, snapshot.machine, snapshot.zone) for snapshot in (node.status, status)
+        (snapshot.phase, snapshot.given_up, snapshot.reclaimed, snapshot.machine, snapshot.zone)
+        for snapshot in (node.status, status)
     )
     return (
         before != after
         or (status.terminate != node.status.terminate and (bool(view.job_allocations) or view.interruption is not None))
-        or (bool(view.allocations) and view.ended_at is not None)
+        or (bool(view.allocations) and builder.shutdown.has_begun)
     )
 
 

@@ -6,6 +6,7 @@ launch is not retried, and `backoff` decides what later launches should avoid.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from rmctl.controllers.cloud.effect_keys import END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
@@ -21,7 +22,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate
 from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.records.effect import Effect, EffectRecord
-from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE, LaunchBackoff
+from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff
 from rmctl.resources.values import changed
 
 UNREACHABLE_SECONDS = 60.0
@@ -38,6 +39,8 @@ class LaunchView:
     supply: Supply = NO_SUPPLY
     has_allocations: bool = False
     server_started_at: float = 0.0
+    deadline: float = math.inf
+    """When the first job that is moving to this node will be evicted from its current one."""
 
 
 @dataclass(frozen=True)
@@ -67,9 +70,10 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
     unreachable_since = (status.unreachable_since or now) if _is_unreachable(effect) else None
     status = status.model_copy(update={"unreachable_since": unreachable_since})
     backoffs = () if unreachable_since is None else backoff.while_unreachable(node, view.supply, now)
-    if not status.problem and (failure := _failure(node, effect, tier, status, now)) is not None:
-        seconds = now - max(status.ordered_at, view.server_started_at)  # server downtime is not the provider's fault
-        backoffs = backoff.after_launch_failure(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
+    seconds = max(now - max(status.ordered_at, view.server_started_at), 0.0)  # downtime is not the provider's fault
+    failure = _failure(node, effect, tier, status, now) or _too_slow_for_deadline(view, effect, tier, seconds, now)
+    if not status.problem and failure is not None:
+        backoffs = backoff.after_launch_failure(failure, seconds, node, view.pool, view.supply, now, view.deadline)
         status = _with_problem(status, failure.problem)
     elif not effect.final and (reason := _reason_to_withdraw(node, view, effect, tier, now - status.ordered_at)):
         status = _with_problem(status, reason)
@@ -109,6 +113,17 @@ def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus
     error = effect.error or "no response"
     code = THROTTLED if effect.code == THROTTLED else UNREACHABLE
     return LaunchFailure(code, error, f"{provider} did not accept the launch {within}: {error}")
+
+
+def _too_slow_for_deadline(
+    view: LaunchView, effect: EffectRecord, tier: Tier, seconds: float, now: float
+) -> LaunchFailure | None:
+    """Stop retrying a launch that the provider has not accepted, while a later tier can still meet the deadline."""
+    trouble = trouble_of(effect)
+    if trouble is None or not backoff.is_out_of_time(seconds, tier, view.pool, view.deadline - now):
+        return None
+    problem = f"{effect.provider} did not accept the launch in time for a drain's deadline: {trouble.message}"
+    return LaunchFailure(SKIPPED, trouble.message, problem)
 
 
 def _is_unreachable(effect: EffectRecord) -> bool:

@@ -45,8 +45,8 @@ def provider_id(effects: Effects) -> str | None:
 
 
 def is_gone(effects: Effects) -> bool:
-    """Return True if the instance is known not to exist."""
-    return LAUNCH_KEY not in effects or is_launch_rejected(effects) or terminated_at(effects) is not None
+    """Return True if the instance is known not to exist, or to be shutting down."""
+    return LAUNCH_KEY not in effects or is_launch_rejected(effects) or _is_termination_confirmed(effects)
 
 
 def is_launch_rejected(effects: Effects) -> bool:
@@ -55,19 +55,9 @@ def is_launch_rejected(effects: Effects) -> bool:
     return launch is not None and launch.state == "rejected"
 
 
-def ended_at(effects: Effects, *, has_connected: bool) -> float | None:
-    """Return when the instance was found to be gone. An instance may have run jobs despite a rejected launch."""
-    if has_connected and is_launch_rejected(effects):
-        return effects[LAUNCH_KEY].completed_at
-    return terminated_at(effects)
-
-
-def terminated_at(effects: Effects) -> float | None:
-    """Return when the provider confirmed the termination."""
+def _is_termination_confirmed(effects: Effects) -> bool:
     termination = last_termination(effects.values())
-    if termination is None or termination.state != "applied":
-        return None
-    return termination.completed_at or termination.created_at
+    return termination is not None and termination.state == "applied"
 
 
 def with_trouble(node: Node, status: MachineStatus | None, effects: Effects) -> MachineStatus | None:

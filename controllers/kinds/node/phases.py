@@ -98,13 +98,10 @@ def _is_still_silent(node: Node, facts: NodeFacts) -> bool:
     return node.status.phase in ("silent", "lost") and not returned
 
 
-def abandon(node: Node, liveness: Liveness, now: float, *, terminated_at: float | None, occupied: bool) -> Liveness:
-    """Immediately release a terminated instance's jobs, and the node services of a deleted, silent node.
-
-    An agent that sends heartbeats after termination is shutting down. Its jobs wait only while it stays connected.
-    """
-    if terminated_at is not None and (occupied or liveness.phase == "lost"):
-        lost_at, silent_since = node.status.lost_at or now, liveness.silent_since or terminated_at
+def abandon(node: Node, liveness: Liveness, now: float, *, terminated: bool, occupied: bool) -> Liveness:
+    """Immediately release a terminated instance's jobs, and the node services of a deleted, silent node."""
+    if terminated and (occupied or liveness.phase != "running"):
+        lost_at, silent_since = node.status.lost_at or now, liveness.silent_since or now
         return Liveness("lost", silent_since, lost_at, abandoned=True, next_check=liveness.next_check, terminated=True)
     if node.deleting and node.spec.provider == "agent" and liveness.phase in ("silent", "lost"):
         return changed(liveness, phase="lost", lost_at=liveness.lost_at or now, abandoned=True)
@@ -151,6 +148,14 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             return condition("Ready", False, "NoInventory", message)
         case _:
             return condition("Ready", False, "Booting", "is waiting for its instance")
+
+
+def shutting_down_condition(liveness: Liveness) -> Condition:
+    """Return the Ready condition of an unresponsive node whose instance may still be running jobs."""
+    message = "is shutting down; waiting for its provider to report that the instance has been terminated"
+    if liveness.phase == "lost":
+        return condition("Ready", False, "Lost", message)
+    return condition("Ready", None, "Silent", message)
 
 
 def _is_abandoned(node: Node, facts: NodeFacts) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -22,6 +23,7 @@ from rmctl.resources.names import job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
+from rmctl.resources.records.machine import are_planned
 from rmctl.store.capacity.volumes import VolumeOwner
 
 NO_SILENCE = Silence(1, ())
@@ -45,7 +47,7 @@ class NodeView:
     devices: Sequence[Device] = ()
     """The devices as placement currently sees them."""
     effects: Mapping[str, EffectRecord] = field(default_factory=dict)
-    """The node's image pulls and, for a managed instance, its launch and termination effects."""
+    """The node's image pulls and, for a managed instance, its launch, check and termination effects."""
     images: Collection[str] = ()
     """The images to prefetch if the node is a spare."""
     agents: str = ""
@@ -53,7 +55,9 @@ class NodeView:
     region: str = ""
     """The default region, used if the node does not specify one."""
     supply: Supply = NO_SUPPLY
-    """Only read until the agent of a launched instance connects."""
+    """Only read until the agent of a launched instance has connected and reported its devices."""
+    deadline: float = math.inf
+    """While the instance is launching, the earliest timeout of the forced drains that are moving jobs to it."""
     keep_lost_seconds: float = 3600.0
     """How long to keep a lost node's instance in case it comes back."""
     drain: Drain | None = None
@@ -68,10 +72,6 @@ class NodeView:
     @property
     def pool_spec(self) -> PoolSpec | None:
         return None if self.pool is None else self.pool.spec
-
-    @property
-    def ended_at(self) -> float | None:
-        return machine.ended_at(self.effects, has_connected=self.facts is not None)
 
     @property
     def job_allocations(self) -> tuple[Allocation, ...]:
@@ -89,10 +89,12 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
     rules = Health() if pool is None else pool.spec.health
     services = {job_name_on(service.name, node.name): service for service in reader.list_all(NodeService)}
     is_launching = machine.is_managed(node) and facts is None
+    devices = reader.devices(node.name)
+    needs_supply = is_launching or are_planned(device.id for device in devices)
     return NodeView(
         facts=facts,
         allocations=allocations,
-        devices=reader.devices(node.name),
+        devices=devices,
         pool=pool,
         silence=silence,
         server_started_at=reader.server_started_at,
@@ -103,7 +105,8 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         images=() if node.spec.spare is None else reader.images_of(node.spec.spare.warm_for),
         agents=reader.scheduling().agents,
         region=reader.scheduling().regions.get(node.spec.provider, ""),
-        supply=Supply.of(reader, node.spec.pool) if is_launching else NO_SUPPLY,
+        supply=Supply.of(reader, node.spec.pool) if needs_supply else NO_SUPPLY,
+        deadline=_deadline(allocations, reader) if is_launching else math.inf,
         keep_lost_seconds=reader.scheduling().keep_lost_seconds,
         drain=reader.by_name(Drain, node.name),
         interruption=_find_interruption(node, reader),
@@ -116,6 +119,14 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
 def _has_effects(node: Node) -> bool:
     """Return True if the node may have launch, termination or pull effects."""
     return machine.is_managed(node) or node.spec.spare is not None or EFFECTS_FINALIZER in node.finalizers
+
+
+def _deadline(allocations: Sequence[Allocation], reader: FleetReader) -> float:
+    jobs = (reader.find(allocation.owner) for allocation in allocations)
+    moves = (job.status.move for job in jobs if isinstance(job, Job))
+    drains = (reader.by_name(Drain, move.source_node) for move in moves if move is not None and not move.is_finished)
+    forced = (drain.status for drain in drains if drain is not None and drain.is_active and drain.status.force)
+    return min((status.ends_at for status in forced if status.ends_at is not None), default=math.inf)
 
 
 def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:

@@ -11,6 +11,8 @@ The node controller manages instances only through the effects in `controllers/c
    becomes `rejected` only when its instance can no longer appear.
 5. A reconcile records `terminate_effect("aws", 1, node, provider_id)` with key `terminate/1`. `applied` means that the
    instance is terminating or already terminated. `rejected` with PROTECTED or INVALID means that it still exists.
+6. While a node's agent is silent, or gone from an instance that is terminating, `check_effect` polls the instance.
+   `applied` means that it has ended. Only then is it certain that its jobs are no longer running.
 
 For the audit, `MachineDriver.list_all(region)` returns this fleet's instances. Read the stored records after listing,
 and ignore instances younger than `SETTLE_SECONDS`. If the call raises CallFailed, the region's state is unknown. An

@@ -244,7 +244,8 @@ def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], 
     launch, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
     if launch is None or launch.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
         return None
-    if (facts is not None and facts.connected) or _is_end_recorded(node, facts):
+    is_heard = facts is not None and facts.connected and node.status.phase not in ("silent", "lost")
+    if is_heard or _is_end_recorded(node, facts):
         return None
     is_recent = (launch.completed_at or tx.now) + settle_seconds > tx.now
     state = states.get(launch.external_ref or "", "unlisted")

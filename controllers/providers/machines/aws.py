@@ -130,7 +130,15 @@ REASONS: Mapping[str, RejectionCode | None] = MappingProxyType(
     }
 )
 """Maps EC2's state reason code to the reason why the instance ended."""
-STATES: Mapping[str, Any] = MappingProxyType({"pending": "starting", "stopping": "stopped", "stopped": "stopped"})
+STATES: Mapping[str, Any] = MappingProxyType(
+    {
+        "pending": "starting",
+        "stopping": "stopped",
+        "stopped": "stopped",
+        "shutting-down": "ending",
+        "terminated": "ended",
+    }
+)
 ENDED = frozenset({"shutting-down", "terminated"})
 PAGE_SIZE = 1000
 ROLE_ATTEMPTS = 2
@@ -299,13 +307,14 @@ class Aws(Cloud):
             provider_id=f"{region}/{instance['InstanceId']}",
             node=tags.get(NODE_TAG, ""),
             effect=tags.get(EFFECT_TAG, ""),
-            state="ended" if state in ENDED else STATES.get(state, "running"),
+            state=STATES.get(state, "running"),
             launched_at=instance["LaunchTime"].timestamp(),
             reason=REASONS.get(reason.get("Code", "")),
             message=reason.get("Message", ""),
             tags=tags,
             instance_type=instance["InstanceType"],
             zone=instance.get("Placement", {}).get("AvailabilityZone", ""),
+            shut_down_itself=reason.get("Code") == "Client.InstanceInitiatedShutdown",
         )
 
 

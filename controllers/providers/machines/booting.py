@@ -1,4 +1,4 @@
-"""Polls instances whose agents have not connected yet.
+"""Polls new instances whose agents have not connected yet, or whose zone is unknown.
 
 A provider may accept a launch and terminate the instance seconds later, because of insufficient capacity or a bad
 volume key. If an instance keeps running but never connects, only its console output shows why.
@@ -23,7 +23,7 @@ from rmctl.controllers.cloud.effect_keys import (
 )
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, CloudInstance
 from rmctl.controllers.providers.machines.cloud import CallFailed
-from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS, MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
@@ -125,9 +125,11 @@ def lacks_zone(node: Resource[Any, Any]) -> bool:
 
 
 def _list_booting(tx: Tx) -> Iterator[Booting]:
-    for name in machines.list_unconnected(tx):
+    for name in machines.list_new(tx, tx.now - SETTLE_SECONDS):
         node = resources.find(tx, Ref("node", name))
-        if not isinstance(node, Node) or not _is_awaited(tx, node):
+        if not isinstance(node, Node) or not (
+            _is_awaited(tx, node) or (lacks_zone(node) and node.status.phase == "running")
+        ):
             continue
         launch = effects.find(tx, node.uid, LAUNCH_KEY)
         if launch is not None and launch.state == "applied" and launch.external_ref:
@@ -142,7 +144,7 @@ def _is_awaited(tx: Tx, node: Node) -> bool:
 def _console_reads_due(tx: Tx, node: Node, launch: EffectRecord) -> int:
     pool = resources.find(tx, Ref("pool", node.spec.pool))
     tier = pool.spec.tier(node.spec.tier or "") if isinstance(pool, Pool) else None
-    if tier is None:
+    if tier is None or not _is_awaited(tx, node):
         return 0
     return sum(tx.now >= launch.created_at + fraction * tier.provision_timeout_seconds for fraction in (0.5, 1.0))
 

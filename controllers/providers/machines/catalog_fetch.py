@@ -30,18 +30,23 @@ class Lookup:
     subnet_zones: Mapping[str, str] | None
     image: str | None
     problems: Mapping[Part, str]
+    transient: frozenset[Part] = frozenset()
+    """The parts whose calls failed in a way that a retry may fix."""
 
 
 def look_up(source: CatalogSource, query: CatalogQuery, previous: TierCatalog, now: float) -> Lookup:
     """Make the calls that the query needs. A failed call does not prevent the others."""
     previous = _same_region(previous, query)
     problems: dict[Part, str] = {}
+    transient: set[Part] = set()
 
     def fetch(part: Part, needed: object, call: Callable[[], T]) -> T | None:
         try:
             return call() if needed else None
         except CallFailed as error:
             problems[part] = str(error)
+            if error.kind in ("THROTTLED", "LATER", "UNKNOWN"):
+                transient.add(part)
             return None
 
     types = fetch("types", query.patterns or query.declared, lambda: source.list_types(query))
@@ -53,7 +58,7 @@ def look_up(source: CatalogSource, query: CatalogQuery, previous: TierCatalog, n
     if subnet_zones is not None and (missing := [name for name in query.subnets if name not in subnet_zones]):
         problems["subnets"] = f"{query.region} has no subnet {', '.join(missing)}"
     image = _pinned(previous, query) or fetch("image", query.image, lambda: source.resolve_image(query))
-    return Lookup(query, types, zones, prices, subnet_zones, image, problems)
+    return Lookup(query, types, zones, prices, subnet_zones, image, problems, frozenset(transient))
 
 
 def merge(lookup: Lookup, previous: TierCatalog, nodes: Iterable[Node] = ()) -> TierCatalog:

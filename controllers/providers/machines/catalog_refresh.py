@@ -30,6 +30,8 @@ from rmctl.store.store import Store, notifications_of
 log = structlog.get_logger("rmctl.machines")
 REFRESH_SECONDS = 3600.0
 FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 600.0
+AWAITED_RETRIES = 2
+"""How many retries of a subnet lookup delay launches. An instance launched without it may land in the wrong zone."""
 MAX_JITTER = 0.01
 """The maximum fraction added to each delay, so that servers rarely refresh concurrently."""
 STORE_RETRY_SECONDS = 1.0
@@ -164,7 +166,9 @@ def _store_lookup(tx: Tx, ref: Ref, tier: str, lookup: Lookup) -> float:
         refreshed_at = previous.refreshed_at
     else:
         failures, delay, refreshed_at = 0, REFRESH_SECONDS, tx.now
-    catalog = catalog.model_copy(update={"refreshed_at": refreshed_at})
+    lacks_zones = "subnets" in lookup.transient and catalog.zones_of(lookup.query.subnets, ()) is None
+    retries_subnets = lacks_zones and failures <= AWAITED_RETRIES
+    catalog = catalog.model_copy(update={"refreshed_at": refreshed_at, "retries_subnets": retries_subnets})
     _put(tx, ref, StoredCatalog(tier, catalog, tx.now + delay, failures))
     if catalog.image not in ("", previous.image):
         message = f"tier {tier}: {lookup.query.image} resolved to {catalog.image}"

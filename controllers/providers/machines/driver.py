@@ -10,8 +10,11 @@ from threading import Lock
 from types import MappingProxyType
 
 from rmctl.controllers.cloud.provider_requests import (
+    CHECK,
     JOIN_TOKEN,
+    POWERED_OFF,
     RUN,
+    SHUTTING_DOWN,
     TERMINATE,
     CloudInstance,
     MachineRequest,
@@ -45,6 +48,7 @@ TOKEN_TTL_SECONDS = 23 * 3600.0
 RETRY_SECONDS = 10.0
 MIN_THROTTLE_SECONDS, MAX_THROTTLE_SECONDS = 2.0, 60.0
 MIN_TERMINATION_RETRY_SECONDS, MAX_TERMINATION_RETRY_SECONDS = 5.0, 300.0
+MIN_CHECK_SECONDS, MAX_CHECK_SECONDS = 5.0, 60.0
 STILL_RUNNING = "STILL_RUNNING"
 """The error code for a termination that the provider has accepted but not performed."""
 REDACTED = "[join token]"
@@ -93,7 +97,9 @@ class MachineDriver:
     """
 
     creates = frozenset({RUN})
-    safe: Mapping[str, Safety] = MappingProxyType({RUN: "token", TERMINATE: "condition", END: "condition"})
+    safe: Mapping[str, Safety] = MappingProxyType(
+        {RUN: "token", CHECK: "observation", TERMINATE: "condition", END: "condition"}
+    )
 
     def __init__(
         self,
@@ -142,6 +148,8 @@ class MachineDriver:
         Absent would close the effect while an earlier call, whose response was lost, could still create an instance.
         To avoid leaking that instance, the result is Unknown until `settle_seconds` have passed since that call.
         """
+        if effect.kind == CHECK:
+            return Absent()
         calls = self._history_of(effect)
         if effect.kind == RUN and effect.cancelled and not calls.unsettled:  # no call has reached the provider
             self._forget(effect)
@@ -164,11 +172,13 @@ class MachineDriver:
         return Absent()
 
     def apply(self, effect: EffectRecord) -> ApplyResult:
-        """Send one launch or termination request to the provider.
+        """Send one launch, check or termination request to the provider.
 
         If a launch is rejected while an earlier attempt might still create an instance, the result is Unknown. The
         rejection is saved, and returned by a later call once that is no longer possible.
         """
+        if effect.kind == CHECK:
+            return self._check(effect)
         calls = self._history_of(effect)
         if calls.rejection is not None:
             self._forget(effect)
@@ -237,7 +247,8 @@ class MachineDriver:
         if deferred is not None:
             return deferred
         try:
-            launched = [provider_id] if provider_id else self._launched_by(effect, region)
+            listed = () if provider_id else self._launched_by(effect, region)
+            launched = [provider_id] if provider_id else [machine.provider_id for machine in listed if machine.exists]
             confirmed = [self._terminate_one(machine) for machine in launched]
         except StillRunning as running:
             return _retry_termination(effect, str(running), running.code)
@@ -267,10 +278,7 @@ class MachineDriver:
         except CallFailed as error:
             if error.kind not in ("NOT_FOUND", "TERMINATED"):
                 raise
-            # OCI also reports "not found" for a missing permission. A list call, unlike a lookup, fails in that case.
-            machine = self._cloud.find(region, name) or next(
-                (listed for listed in self.list_all(region) if listed.provider_id == f"{region}/{name}"), None
-            )
+            machine = self._find(region, name)
             if machine is not None and machine.exists:
                 raise StillRunning(str(error), error.kind) from None
             return machine is not None
@@ -278,6 +286,38 @@ class MachineDriver:
         if machine is not None and machine.exists:
             raise StillRunning(f"the termination was accepted, but the instance is {machine.state}", STILL_RUNNING)
         return True
+
+    def _check(self, effect: EffectRecord) -> ApplyResult:
+        """Look up the node's instance, and defer the effect unless the instance has ended."""
+        provider_id = effect.request["providerId"]
+        region, name = self._split(provider_id or f"{effect.request['region']}/")
+        delay = exponential_delay(effect.attempts, MIN_CHECK_SECONDS, MAX_CHECK_SECONDS)
+        deferred = self._throttled(region)
+        if deferred is not None:
+            return deferred
+        try:
+            machine = self._find(region, name) if name else next(iter(self._launched_by(effect, region)), None)
+        except CallFailed as error:
+            if error.kind == "THROTTLED":
+                return self._defer(region, error, str(error))
+            return Deferred(str(error), delay, error.kind)
+        if machine is None:  # it is either not visible yet, or ended long ago
+            is_settled = self._environment.now() >= effect.created_at + self.settle_seconds
+            return Applied("no longer listed") if is_settled else Deferred("the instance is not listed", delay)
+        if machine.exists:
+            return Deferred(f"{machine.provider_id} is {machine.state}", delay)
+        if machine.state == "ending":
+            code = "" if machine.shut_down_itself else SHUTTING_DOWN
+            return Deferred(f"{machine.provider_id} is shutting down", MIN_CHECK_SECONDS, code)
+        if machine.shut_down_itself:
+            return Rejected(f"{machine.provider_id} was shut down from its own operating system", POWERED_OFF)
+        return Applied(f"{machine.provider_id} has ended" + (f" ({machine.message})" if machine.message else ""))
+
+    def _find(self, region: str, name: str) -> CloudInstance | None:
+        # OCI also reports "not found" for a missing permission. A list call, unlike a lookup, fails in that case.
+        return self._cloud.find(region, name) or next(
+            (listed for listed in self.list_all(region) if listed.provider_id == f"{region}/{name}"), None
+        )
 
     def _find_launched(self, effect: EffectRecord, calls: CallHistory) -> str | None:
         """Return the id of the instance that this effect launched, or None if no such instance is running.
@@ -298,14 +338,9 @@ class MachineDriver:
         machine = self._cloud.find(*self._split(provider_id)) if provider_id else None
         return None if machine is None or machine.exists else machine.provider_id
 
-    def _launched_by(self, effect: EffectRecord, region: str) -> list[str]:
-        """Return the ids of the existing instances that were launched for the node that owns this effect."""
-        prefix = f"{effect.uid}:"
-        return [
-            machine.provider_id
-            for machine in self.list_all(region)
-            if machine.exists and machine.effect.startswith(prefix)
-        ]
+    def _launched_by(self, effect: EffectRecord, region: str) -> list[CloudInstance]:
+        """Return the instances that were launched for the node that owns this effect."""
+        return [machine for machine in self.list_all(region) if machine.effect.startswith(f"{effect.uid}:")]
 
     def _split(self, provider_id: str) -> tuple[str, str]:
         """Split a provider id into region and instance id. The region defaults to the configured region."""

@@ -58,7 +58,7 @@ STATES: Mapping[str, Any] = MappingProxyType(
         "STARTING": "starting",
         "STOPPING": "stopped",
         "STOPPED": "stopped",
-        "TERMINATING": "ended",
+        "TERMINATING": "ending",
         "TERMINATED": "ended",
     }
 )
@@ -245,7 +245,7 @@ class Oci(Cloud):
         machines, readable = [], True
         for instance in instances:
             ending = self._reasons.get(instance.id)
-            if ending is None and readable and STATES.get(instance.lifecycle_state) == "ended":
+            if ending is None and readable and STATES.get(instance.lifecycle_state) in ("ending", "ended"):
                 try:
                     ending = self._launch_failure(region, instance.id)
                 except CallFailed:

@@ -323,9 +323,9 @@ def test_instance_of_a_lost_node_is_terminated_after_an_hour():
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     heard = replace(facts(NOW - 60, connected=False), node="spot-1")
     view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=heard)
-    assert NodeController().decide(a_machine(status), view, Facts(NOW + 3599)).effects == ()
-    (end,) = NodeController().decide(a_machine(status), view, Facts(NOW + 3601)).effects
-    assert end.kind == "TerminateMachine"
+    for seconds, kinds in ((3599, ["CheckMachine"]), (3601, ["CheckMachine", "TerminateMachine"])):
+        decision = NodeController().decide(a_machine(status), view, Facts(NOW + seconds))
+        assert [effect.kind for effect in decision.effects] == kinds
 
 
 @pytest.mark.req("F279")
@@ -351,7 +351,9 @@ def test_terminated_instance_is_lost_permanently():
     status = NodeStatus(
         phase="silent", silent_since=NOW - 45, terminate=Terminate(issued_at=NOW - 60, reason="drained")
     )
-    for effects, given_up in (({"run/1": ended["run/1"]}, False), (ended, True)):
+    check = f"check/{round(heard.last_heartbeat * 1000)}"
+    off, stale = ({**ended, key: record(key, "applied")} for key in (check, "check/1"))
+    for effects, given_up in (({"run/1": ended["run/1"]}, False), (ended, False), (stale, False), (off, True)):
         view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=effects, facts=heard, allocations=[an_allocation()])
         new_status = NodeController().decide(a_machine(status), view, Facts(NOW)).status
         assert (new_status.phase, new_status.given_up) == ("lost", given_up)

@@ -1,0 +1,175 @@
+"""Jobs on a cloud instance that is shutting down, or that its provider has ended without a notice."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from rmctl.controllers.cloud.provider_requests import CHECK
+from rmctl.controllers.fleet import drains, interruptions
+from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import Ref
+from rmctl.store import effects, resources
+from tests.simulation.cloud import Odds
+from tests.support.builders import POOL, a_job_entry
+from tests.support.cascade_stage import JOB, Agent, CascadeStage, cascade
+from tests.support.cloud_sites import OCI_NOT_AUTHORIZED
+from tests.support.cloud_stage import Clouds, clouds_in
+
+SHUTDOWN_SECONDS = 30
+both = pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def stage(request: pytest.FixtureRequest, clouds: Clouds) -> Iterator[CascadeStage]:
+    with cascade(getattr(request, "param", "oci"), clouds) as instance:
+        instance.world.odds = Odds(shutdown_seconds=SHUTDOWN_SECONDS)
+        yield instance
+
+
+def start(stage: CascadeStage, on_disconnect: str) -> Agent:
+    """Run a job that is slow to stop and may not be restarted, and return its agent."""
+    job = a_job_entry(onDisconnect=on_disconnect, requirements={"maxRestartsPerHour": 0})
+    stage.apply(stage.tier("spot"), job=job)
+    stage.run(10, stage.is_running)
+    (agent,) = stage.agents.values()
+    agent.stops = False
+    return agent
+
+
+def evict(stage: CascadeStage, agent: Agent, timeout_ms: int = 0) -> None:
+    stage.store.write(lambda tx: drains.request(tx, agent.node, {"timeoutMs": timeout_ms, "force": True}))
+    stage.settle()
+
+
+def starts(stage: CascadeStage) -> int:
+    return sum(row.started_at is not None for agent in stage.agents.values() for row in agent.instances.values())
+
+
+def outcome(stage: CascadeStage) -> tuple[str, str, int]:
+    status = stage.get(JOB).status
+    return status.phase, status.last_exit.cause, status.restarts.last_hour
+
+
+def checks(stage: CascadeStage) -> list[str]:
+    with stage.store.read() as tx:
+        return [effect.state for effect in effects.list_all(tx) if effect.kind == CHECK]
+
+
+@pytest.mark.parametrize(
+    ("stage", "on_disconnect"), [("aws", "stop"), ("oci", "hold"), ("oci", "replace")], indirect=["stage"]
+)
+def test_an_evicted_job_waits_while_its_agent_is_connected(stage: CascadeStage, on_disconnect: str) -> None:
+    agent = start(stage, on_disconnect)
+    evict(stage, agent)
+    stage.run(SHUTDOWN_SECONDS - 5)
+    assert (agent.made.ended, starts(stage), stage.get(JOB).status.phase) == (True, 1, "stopping")
+    stage.run(15, stage.is_running)
+    assert (outcome(stage), stage.get(Ref("node", agent.node))) == (("running", "evicted", 0), None)
+
+
+def test_a_connected_agent_keeps_its_job_even_if_the_instance_is_reported_as_terminated(stage: CascadeStage) -> None:
+    agent = start(stage, "hold")
+    evict(stage, agent)
+    agent.outlives_instance = True
+    stage.run(3 * SHUTDOWN_SECONDS)
+    stage.audit.settle()
+    stage.run(5)
+    assert (stage.world.is_off(agent.made), starts(stage)) == (True, 1)
+
+
+@both
+@pytest.mark.parametrize("on_disconnect", ["stop", "hold"])
+def test_a_job_waits_for_the_end_of_a_shutdown_that_stops_the_agent_first(
+    stage: CascadeStage, on_disconnect: str
+) -> None:
+    agent = start(stage, on_disconnect)
+    evict(stage, agent)
+    stage.disconnect(agent)
+    stage.run(SHUTDOWN_SECONDS - 5)
+    assert starts(stage) == 1
+    assert "is shutting down; waiting for its provider" in stage.why(Ref("node", agent.node)).headline
+    stage.run(15, stage.is_running)
+    assert outcome(stage) == ("running", "evicted", 0)
+
+
+@pytest.mark.parametrize("cause", ["forced drain", "spot notice"])
+def test_a_job_that_is_still_stopping_at_a_deadline_does_not_run_twice(stage: CascadeStage, cause: str) -> None:
+    agent = start(stage, "stop")
+    if cause == "forced drain":
+        evict(stage, agent, timeout_ms=15_000)
+    else:
+        notice = {"deadline": rfc3339(stage.clock.time + 45)}
+        stage.store.write(lambda tx: interruptions.record(tx, agent.node, notice))
+    stage.run(20, lambda: agent.made.ended)
+    stage.run(SHUTDOWN_SECONDS - 5)
+    assert starts(stage) == 1
+    stage.run(15, lambda: stage.is_running() and stage.get(JOB).status.node != agent.node)
+
+
+@pytest.mark.parametrize("on_disconnect", ["hold", "replace"])
+def test_a_server_restart_during_the_shutdown_does_not_release_the_job(stage: CascadeStage, on_disconnect: str) -> None:
+    bystander = Ref("bundle", "other", "default")
+    agent = start(stage, on_disconnect)
+    other = {"pool": POOL.name, "jobs": [a_job_entry(exclusive=True)]}
+    stage.store.write(lambda tx: resources.create(tx, bystander, other))
+    stage.run(10, lambda: starts(stage) == 2)
+    evict(stage, agent)
+    stage.restart()
+    for connected in reversed(list(stage.agents.values())):
+        stage.connect(connected)
+        stage.run(3, step=1)
+    stage.run(10)
+    assert (len(stage.world.instances), stage.get(JOB).status.phase) == (2, "stopping")
+    stage.run(SHUTDOWN_SECONDS, stage.is_running)
+
+
+@pytest.mark.parametrize(
+    ("stage", "on_disconnect", "shutdown_seconds", "within"),
+    [("aws", "replace", 0, 25), ("oci", "hold", 0, 25), ("aws", "stop", 300, 70), ("oci", "replace", 300, 70)],
+    indirect=["stage"],
+)
+def test_an_instance_that_is_reclaimed_without_a_notice_is_not_charged_to_the_job(
+    stage: CascadeStage, on_disconnect: str, shutdown_seconds: int, within: int
+) -> None:
+    agent = start(stage, on_disconnect)
+    stage.world.end(agent.made.id, "RECLAIMED", shutdown_seconds=shutdown_seconds)
+    stage.disconnect(agent)
+    stage.run(within, lambda: starts(stage) == 2)
+    assert (outcome(stage), stage.get(Ref("node", agent.node))) == (("running", "reclaimed", 0), None)
+    assert [reclaim.node for reclaim in stage.get(POOL).status.reclaims] == [agent.node]
+
+
+@pytest.mark.parametrize("stage", ["aws"], indirect=True)
+def test_an_instance_that_was_powered_off_from_within_counts_against_the_job(stage: CascadeStage) -> None:
+    agent = start(stage, "hold")
+    stage.site.state_reasons[None] = "Client.InstanceInitiatedShutdown"
+    stage.world.end(agent.made.id)
+    stage.run(25, lambda: not stage.nodes())
+    assert outcome(stage)[:2] == ("dropped", "nodeLost")
+
+
+def test_a_silent_instance_that_is_running_keeps_its_job_and_is_polled_until_it_returns(stage: CascadeStage) -> None:
+    agent = start(stage, "hold")
+    stage.disconnect(agent)
+    stage.run(100, step=20)
+    assert (checks(stage), starts(stage)) == (["pending"], 1)
+    stage.connect(agent)
+    stage.run(5, lambda: checks(stage) == ["rejected"])
+    assert stage.is_running()
+
+
+def test_an_instance_that_the_server_may_not_see_does_not_count_as_ended(stage: CascadeStage) -> None:
+    agent = start(stage, "hold")
+    stage.site.errors[""] = OCI_NOT_AUTHORIZED
+    stage.disconnect(agent)
+    stage.run(2 * SETTLE_SECONDS, step=100)
+    assert (checks(stage), stage.get(JOB).status.node) == (["pending"], agent.node)
