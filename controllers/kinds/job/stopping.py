@@ -190,6 +190,8 @@ def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: s
 def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
     """Describe an unresponsive or lost node, as a clause that follows its name."""
     state = builder.view.node(node)
+    if state.is_ending:
+        return "is being terminated by its provider; waiting for that to finish"
     if not state.lost:
         return f"has not responded since {utc_time(state.silent_since or builder.now)}"
     unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
@@ -199,7 +201,7 @@ def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
 def _silent_node(builder: DecisionBuilder, live: LiveInstance) -> str:
     """Return a message suffix that says what a stop on an unresponsive node is waiting for."""
     command = node_lost_command(live.node)
-    if builder.view.node(live.node).lost:
+    if builder.view.node(live.node).lost or builder.view.node(live.node).is_ending:
         return f", which {describe_silence(builder, *live)}"
     if builder.job.spec.on_disconnect == "hold" or _unfenced(builder, live.instance):
         return f", which is not responding; waiting for it to return, or for {command}"
