@@ -4,17 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.agent.notices import POLL_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.cloud.provider_requests import MachineRequest
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
+from tests.simulation import stories
 from tests.simulation.agent import SimAgent
 from tests.simulation.catalog import SimulatedCatalog
 from tests.simulation.cloud import CloudWorld, Odds, SimInstance, SimulatedCloud
@@ -63,6 +70,8 @@ class Machines:
         if self.cloud is not None and not self._world.profile.mixed:
             self._world.run_fault("stock", self._vary_capacity)
             self._world.run_fault("reclaims", self._reclaim_some)
+        if self._world.profile.evictions:
+            self._world.run_fault("evictions", self._evict_some)
 
     def heal(self) -> None:
         """Stop failing calls and boots. Capacity shortages injected by the `clouds` profile persist."""
@@ -182,6 +191,16 @@ class Machines:
             if live:
                 self.reclaim(random.choice(live).id)
 
+    def _evict_some(self) -> None:
+        """Evict instances as `rmctl evict` does, or with a forced drain whose timeout is too short."""
+        random = self._world.random
+        for _ in range(self._world.profile.evictions):
+            self._world.scheduler.sleep(random.uniform(5.0, 25.0))
+            busy = [agent.name for agent in self._agents.values() if any(agent.machine.alive())]
+            if busy:
+                document = {"force": True, "timeoutMs": random.choice([0, 0, 3000])}
+                stories.write(self._world, partial(_drain, random.choice(busy), document))
+
     def _vary_capacity(self) -> None:
         """Keep changing which zones are out of capacity."""
         assert self.cloud is not None
@@ -190,6 +209,11 @@ class Machines:
             self.cloud.full = set(random.sample(ZONES, random.choice([0, 0, 1, 2, 3])))
             self._world.scheduler.sleep(random.choice(SHORTAGE_SECONDS))
         self.cloud.full = set()
+
+
+def _drain(node: str, document: Document, tx: Tx) -> None:
+    if resources.contains(tx, Ref("node", node)):
+        drains.request(tx, node, document)
 
 
 def draw_shutdown(seed: int) -> tuple[float, bool]:

@@ -98,6 +98,8 @@ class Profile:
     """How long the fleet may take to settle after the last fault."""
     cloud: Callable[[Random], Odds] | None = None
     """Draws the cloud's failure rates; None if the profile has no cloud."""
+    evictions: int = 0
+    """How many times a cloud instance with running jobs is evicted."""
     rented: float = 0.0
     """Fraction of runs in which the server launches one of the nodes. Some jobs in those runs are exclusive."""
     naming: float = 0.0
@@ -347,6 +349,24 @@ PROFILES = {
                 "sizes": (1, 2, 3),
                 "disconnect": ("replace",),
                 "pool": {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}, TIER]},
+            },
+        ),
+        Profile(
+            "evictions",
+            Rates(kills=2, agent_kills=0.3, torn=0.1),
+            operations={"apply": 5.0, "migrate": 1.0},
+            cloud=a_fast_cloud,
+            evictions=3,
+            capacity_milli=1000,
+            settle_seconds=400.0,
+            **{
+                **SMALL,
+                "changes": 4,
+                "nodes": 1,
+                "sizes": (2, 3),
+                "disconnect": ("stop", "hold", "replace"),
+                "stops": (0.2, 8.0, 8.0),
+                "pool": {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}, LARGE_TIER]},
             },
         ),
         Profile(
