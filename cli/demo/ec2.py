@@ -127,7 +127,7 @@ class Ec2:
 
 def _begin_shutdown(instance: Any) -> Any:
     """Replace moto's immediate termination, which would report an instance as terminated while its jobs still run."""
-    state = instance._state
+    state = instance._state  # noqa: SLF001  moto has no setter
     previous = copy(state)
     if state.name == "running":
         state.name, state.code = SHUTTING_DOWN, 32

@@ -129,7 +129,7 @@ class Server:
             self._store,
             self._environment,
             {controller.kind: controller for controller in CONTROLLERS},
-            [failpoint.wrap(each) for each in (driver, *machine_drivers, self._message_driver())],
+            [failpoint.wrap(driver), *map(failpoint.wrap, machine_drivers), failpoint.wrap(self._message_driver())],
             effect_workers=settings.effect_workers,
             gather_seconds=GATHER_SECONDS,
             timer_slack_seconds=TIMER_SLACK_SECONDS,

@@ -128,7 +128,7 @@ def test_a_deleted_node_is_terminated_once_its_job_has_moved_to_another_machine(
 def test_an_instance_is_launched_once_after_a_crash_at_a_kill_point(point, launched):
     site = Ec2(Threads())
     with server_of(site, kill_at=point) as fleet:
-        pool = FLEET.split("---")[0]
+        pool = FLEET.partition("---")[0]
         spare = "apiVersion: rmctl/v1\nkind: spare-pool\nmetadata: {name: cloud}\n"
         spare += "spec: {pool: cloud, targetCount: 1, shape: {instanceType: m5.large, region: eu-central-1}}\n"
         fleet.rmctl("apply", "-f", "-", stdin=f"{pool}---\n{spare}")
