@@ -267,6 +267,11 @@ class NodeStatus(Status):
     reclaimed: bool = False
     """Whether the provider is terminating the cloud instance, or has done so, without a request from rmctl."""
 
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the cloud instance is being terminated, and that is not known to be failing."""
+        return self.reclaimed or (self.terminate is not None and (self.machine is None or self.machine.trouble is None))
+
 
 class Node(Resource[NodeSpec, NodeStatus]):
     """A node resource."""

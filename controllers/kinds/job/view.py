@@ -77,15 +77,13 @@ class NodeState:
     """When termination of the machine was requested."""
     reclaimed: bool = False
     """The provider is terminating the machine, or has done so, without a request from rmctl."""
+    is_ending: bool = False
+    """The machine is shutting down, for either reason."""
     may_reconnect: bool = False
     """The server has just started, so the agent may be running although it is not connected."""
     instance: InstanceDescription | None = None
     """Set if the node was launched by an elastic tier."""
     created_at: float = 0.0
-
-    @property
-    def is_ending(self) -> bool:
-        return self.reclaimed or self.terminating_since is not None
 
 
 @dataclass(frozen=True)
@@ -414,6 +412,7 @@ def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = Fals
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
         terminating_since=None if status.terminate is None else status.terminate.issued_at,
         reclaimed=status.reclaimed,
+        is_ending=status.is_shutting_down,
         may_reconnect=just_started and not silent,
         instance=node.spec.instance,
         created_at=node.created_at,
