@@ -96,7 +96,9 @@ def test_a_job_waits_for_the_end_of_a_shutdown_that_stops_the_agent_first(
     stage.disconnect(agent)
     stage.run(SHUTDOWN_SECONDS - 5)
     assert starts(stage) == 1
-    assert "is shutting down; waiting for its provider" in stage.why(Ref("node", agent.node)).headline
+    report = stage.why(Ref("node", agent.node))
+    assert "is shutting down; waiting for its provider" in report.headline
+    assert "node lost" not in stage.text(Ref("node", agent.node)) + stage.text(JOB)
     stage.run(15, stage.is_running)
     assert outcome(stage) == ("running", "evicted", 0)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
+from rmctl.resources.commands import command
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.allocation import DRAINING
@@ -28,6 +29,9 @@ def warn_of_abandoned_data(tx: Tx, before: AnyResource, after: AnyResource) -> l
 
 def mark_lost_command(tx: Tx, node: str) -> str:
     """Suggest declaring the node lost. The data is not named, because it may belong to other projects."""
+    stored = resources.by_name(tx, Node, node)
+    if stored is not None and stored.status.is_shutting_down:  # declaring it lost could run its jobs twice
+        return f"{command('get', stored.ref, '-w')}   # its instance is shutting down"
     cost = "; this abandons the data on it" if _describe_data(tx, node) else ""
     return f"rmctl node lost {node}   # if it will not come back{cost}"
 
