@@ -262,7 +262,15 @@ class NodeStatus(Status):
     idle_since: Instant | None = None
     """When the launched instance became idle. The tier's `idleSeconds` is measured from this time."""
     given_up: bool = False
-    """Whether an operator has declared the node permanently lost with `rmctl node lost`."""
+    """Whether an operator has declared the node permanently lost with `rmctl node lost`, or its cloud instance has been
+    terminated."""
+    reclaimed: bool = False
+    """Whether the provider is terminating the cloud instance, or has done so, without a request from rmctl."""
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the cloud instance is being terminated, and that is not known to be failing."""
+        return self.reclaimed or (self.terminate is not None and (self.machine is None or self.machine.trouble is None))
 
 
 class Node(Resource[NodeSpec, NodeStatus]):

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from random import Random
 from typing import TYPE_CHECKING
 
 from rmctl.agent.notices import POLL_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.cloud.provider_requests import MachineRequest
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
+from tests.simulation import stories
 from tests.simulation.agent import SimAgent
 from tests.simulation.catalog import SimulatedCatalog
 from tests.simulation.cloud import CloudWorld, Odds, SimInstance, SimulatedCloud
@@ -32,6 +40,7 @@ AUDIT_SECONDS = 30.0
 BOOT_POLL_SECONDS = 1.0
 SHORTAGE_SECONDS = (2.0, 10.0, 30.0)
 """How long a set of zones stays out of capacity."""
+SHUTDOWN_SECONDS = (1.0, 6.0, 12.0)
 
 
 class Machines:
@@ -48,6 +57,8 @@ class Machines:
         """The notice in each instance's metadata service, by instance ID."""
         if odds is not None:
             self.settle_seconds = odds.settle_seconds
+            seconds, self.agent_stops_first = draw_shutdown(world.seed)
+            odds = replace(odds, shutdown_seconds=odds.shutdown_seconds or seconds)
             self.cloud = CloudWorld(
                 world.outside, odds, create=self._create, destroy=self._destroy, on_launch_call=self._on_launch_call
             )
@@ -59,6 +70,8 @@ class Machines:
         if self.cloud is not None and not self._world.profile.mixed:
             self._world.run_fault("stock", self._vary_capacity)
             self._world.run_fault("reclaims", self._reclaim_some)
+        if self._world.profile.evictions:
+            self._world.run_fault("evictions", self._evict_some)
 
     def heal(self) -> None:
         """Stop failing calls and boots. Capacity shortages injected by the `clouds` profile persist."""
@@ -108,11 +121,14 @@ class Machines:
         return f"i-{len(self.cloud.instances) + 1:017x}"
 
     def _destroy(self, machine: str) -> None:
-        if machine in self._agents:
-            self.laws.terminating(self._agents[machine])
+        assert self.cloud is not None
+        agent, seconds = self._agents.get(machine), self.cloud.odds.shutdown_seconds
+        if agent is not None and not agent.is_shutting_down:
+            self.laws.terminating(agent)
             if self.cloud_laws is not None:
-                self.cloud_laws.idle.terminating(self._agents[machine].name)
-            self._switch_off(machine)
+                self.cloud_laws.idle.terminating(agent.name)
+            agent.shut_down(seconds, agent_first=self.agent_stops_first)
+            self._world.scheduler.later(seconds, lambda: self._switch_off(machine))
 
     def _switch_off(self, machine: str) -> None:
         agent = self._agents.pop(machine, None)
@@ -175,6 +191,16 @@ class Machines:
             if live:
                 self.reclaim(random.choice(live).id)
 
+    def _evict_some(self) -> None:
+        """Evict instances as `rmctl evict` does, or with a forced drain whose timeout is too short."""
+        random = self._world.random
+        for _ in range(self._world.profile.evictions):
+            self._world.scheduler.sleep(random.uniform(5.0, 25.0))
+            busy = [agent.name for agent in self._agents.values() if any(agent.machine.alive())]
+            if busy:
+                document = {"force": True, "timeoutMs": random.choice([0, 0, 3000])}
+                stories.write(self._world, partial(_drain, random.choice(busy), document))
+
     def _vary_capacity(self) -> None:
         """Keep changing which zones are out of capacity."""
         assert self.cloud is not None
@@ -183,6 +209,17 @@ class Machines:
             self.cloud.full = set(random.sample(ZONES, random.choice([0, 0, 1, 2, 3])))
             self._world.scheduler.sleep(random.choice(SHORTAGE_SECONDS))
         self.cloud.full = set()
+
+
+def _drain(node: str, document: Document, tx: Tx) -> None:
+    if resources.contains(tx, Ref("node", node)):
+        drains.request(tx, node, document)
+
+
+def draw_shutdown(seed: int) -> tuple[float, bool]:
+    """Draw how long a run's instances take to shut down, and whether their agents stop first."""
+    random = Random(f"shutdown {seed}")
+    return random.choice(SHUTDOWN_SECONDS), random.random() < 0.5
 
 
 def join_token(effect: str) -> str:
