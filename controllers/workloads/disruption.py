@@ -106,7 +106,7 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
     if not is_serving(job):
         return Proceed(needs_permit=False)
     peers = peers_of(job, others, with_stopped=request.cause == "move")
-    is_last = bool(peers) and not request.overlap and not any(map(_is_available, peers))
+    is_last = bool(peers) and not request.overlap and not any(map(is_available, peers))
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
         return Proceed(exempt=True, leaves_none_ready=is_last)
     other_replica, same_group = _permit_holders(job, others)
@@ -120,7 +120,7 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
     return Proceed(leaves_none_ready=is_last)
 
 
-def _is_available(job: Job) -> bool:
+def is_available(job: Job) -> bool:
     return is_serving(job) and job.status.disruption is None
 
 

@@ -21,11 +21,11 @@ from rmctl.resources.canonical_json import Document, digest_of, fingerprint, wit
 from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_dependencies import EntryKey
 from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEntry, host_port, member_name
 from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
-from rmctl.resources.kinds.job_references import READY, JobReference, job_references
+from rmctl.resources.kinds.job_references import READY, JobReference, job_references, reference_of
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.labels import HAS_DEPENDENCIES, SCHEDULE_LABEL, USES_OTHERS, after_label, uses_label
 from rmctl.resources.names import ROLES, JobKey
@@ -40,7 +40,7 @@ BUNDLE_LABEL = "rmctl/bundle"
 ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
-LEGACY_RUN_KEEP_MIB = 2048
+RUN_KEEP_MIB = 2048
 ENTRY_ONLY_FIELDS = (
     "jobName",
     "template",
@@ -112,6 +112,22 @@ class ExpectedJob:
             for reference in job_references([text])
         )
         return tuple(dict.fromkeys(references))
+
+
+class KeptJob(ExpectedJob):
+    """An existing job that keeps its spec, although its bundle no longer expands to that spec."""
+
+    @classmethod
+    def of(cls, job: Job) -> KeptJob:
+        return cls(JobKey(job.spec.bundle, job.spec.role, job.spec.job_name), -1, job.document, job.spec, job.labels)
+
+    @cached_property
+    def references(self) -> tuple[JobReference, ...]:
+        """The files' texts are no longer at hand, so their references are taken from the resolved addresses."""
+        return (
+            *job_references(text for _, text in self.spec.texts_with_references()),
+            *map(reference_of, self.spec.peers),
+        )
 
 
 def template_names(spec: BundleSpec) -> tuple[str, ...]:
@@ -418,7 +434,7 @@ def _is_legacy_run(spec: BundleSpec, entry: JobEntry) -> bool:
     fields = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
     return (
         fields.keys() <= {"jobName", "command", "image", "node", "env", "log", "requirements"}
-        and fields.get("log") == {"keepMiB": LEGACY_RUN_KEEP_MIB}
+        and fields.get("log") == {"keepMiB": RUN_KEEP_MIB}
         and (fields.get("requirements") or {}).get("onRuntimeFailure") == "drop"
     )
 

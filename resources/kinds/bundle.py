@@ -208,6 +208,8 @@ class BundleStatus(Status):
     """The progress of the latest change."""
     held: tuple[Text, ...] = ()
     """The jobs that have not received the current spec yet, as BUNDLE/ROLE/JOB."""
+    surplus: tuple[Text, ...] = ()
+    """The jobs that the spec no longer has, as BUNDLE/ROLE/JOB. They keep running until the others have passed."""
     images: tuple[ImagePin, ...] = ()
     """The resolved image digest for each entry that refers to its image by tag, except cron jobs."""
     data: dict[Text, ReplicaData] = Field(default_factory=dict)

@@ -18,7 +18,15 @@ from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import READY, JobReference, Place, first_port, job_references, reference_of
+from rmctl.resources.kinds.job_references import (
+    READY,
+    JobReference,
+    Place,
+    first_port,
+    is_ready_list,
+    job_references,
+    reference_of,
+)
 from rmctl.resources.names import ROLES, JobKey, job_display_name, job_key
 from rmctl.resources.substitution import NODE_ADDRESS
 
@@ -64,7 +72,7 @@ def with_addresses(
         current_references = {} if job is None else _current_port_requirements(job)
         needed = current_references if name in held else _port_requirements(expected_job.references)
         document, endpoints = documents[name], _resolve_references(expected_job.key, needed, old, neighbours)
-        if job is not None and (reason := _hold_reason(job, endpoints)):
+        if job is not None and (reason := _hold_reason(expected_job.key, job, endpoints, neighbours)):
             waiting = waiting or f"{job_display_name(name)} {reason}"
             on_hold.add(name)
             document, endpoints = (
@@ -80,14 +88,24 @@ def with_addresses(
 def hold_reason(expected_job: ExpectedJob, job: Job, neighbours: Peers) -> str:
     """Return why `with_addresses` would keep the job on its current spec, or an empty string."""
     needed = _port_requirements(expected_job.references)
-    return _hold_reason(job, _resolve_references(expected_job.key, needed, job.spec.peers, neighbours))
+    endpoints = _resolve_references(expected_job.key, needed, job.spec.peers, neighbours)
+    return _hold_reason(expected_job.key, job, endpoints, neighbours)
 
 
-def _hold_reason(job: Job, endpoints: Mapping[str, Sequence[Place]]) -> str:
-    missing = next((key for key, resolved in endpoints.items() if not resolved), None)
-    if missing is None or not is_serving(job):
+def _hold_reason(own: JobKey, job: Job, endpoints: Mapping[str, Sequence[Place]], neighbours: Peers) -> str:
+    """A job that replaces one ready list with another, as after a rename, also waits for a ready job in the new one."""
+    if not is_serving(job):
         return ""
-    return f"is waiting for the address of {reference_of(missing).name}"
+    if (missing := next((key for key, resolved in endpoints.items() if not resolved), None)) is not None:
+        return f"is waiting for the address of {reference_of(missing).name}"
+    if any(is_ready_list(key) and key not in endpoints for key in job.spec.peers):
+        for reference in (reference_of(key) for key in endpoints if is_ready_list(key) and key not in job.spec.peers):
+            members = (
+                other for role in _roles(own, reference, ()) for other in _members(own, reference, role, neighbours)
+            )
+            if not any(map(is_listed_as_ready, members)):
+                return f"is waiting for a ready job of {reference.name}"
+    return ""
 
 
 def _port_requirements(references: Iterable[JobReference]) -> dict[str, bool]:

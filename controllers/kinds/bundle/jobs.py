@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER, ExpectedJob, expand
+from rmctl.controllers.workloads.one_offs import is_one_off
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -28,11 +29,16 @@ def desired_document(bundle: Bundle, document: Document, job: Job | None, *, bro
     """
     own = None if job is None else job.spec.restarted_at
     restarted = own if "schedule" in document else latest((own, bundle.spec.restarted_at))
-    return _with_bundle_fields(bundle, document, restarted, broken=broken) | _array_requests(bundle, document, job)
+    return _with_bundle_fields(bundle, document, restarted, broken=broken) | _rerun_requests(bundle, document, job)
 
 
-def _array_requests(bundle: Bundle, document: Document, job: Job | None) -> Document:
-    """Return an array's latest `restart --failed` and `restart --all`, whether made for the bundle or for the job."""
+def _rerun_requests(bundle: Bundle, document: Document, job: Job | None) -> Document:
+    """Return an array's latest `restart --failed` and `restart --all`, whether made for the bundle or for the job.
+
+    A one-off command records `restart --failed` too, to tell it apart from an edit.
+    """
+    if job is not None and is_one_off(job.spec) and bundle.spec.retried_at is not None:
+        return {"retriedAt": rfc3339(bundle.spec.retried_at)}
     specs = () if "tasks" not in document else (bundle.spec,) if job is None else (bundle.spec, job.spec)
     times = {"retriedAt": latest(s.retried_at for s in specs), "rerunAt": latest(s.rerun_at for s in specs)}
     return {field: rfc3339(at) for field, at in times.items() if at is not None}
@@ -40,14 +46,14 @@ def _array_requests(bundle: Bundle, document: Document, job: Job | None) -> Docu
 
 def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
     """Return the current spec of a job that the rollout has not reached yet."""
-    return _with_bundle_fields(bundle, job.document, job.spec.restarted_at, broken=broken)
+    return _with_bundle_fields(bundle, without(job.document, "historyGeneration"), job.spec.restarted_at, broken=broken)
 
 
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
     ignores_breakage = "schedule" in document or "ended" in document.get("after", {}).values()
     return {
         **without(document, *USER_OWNED_FIELDS, "restartedAt", "placingStopped", "historyGeneration"),
-        "historyGeneration": bundle.generation,
+        "historyGeneration": document.get("historyGeneration", bundle.generation),
         **({} if restarted is None else {"restartedAt": rfc3339(restarted)}),
         **({"placingStopped": True} if broken and not ignores_breakage else {}),
     }
@@ -59,7 +65,7 @@ def changes(
     documents: Mapping[str, Document],
     jobs: Mapping[str, Job],
 ) -> tuple[Apply | Delete, ...]:
-    """Return the writes that create, update and delete jobs."""
+    """Return the writes that create, update and delete jobs. `expected` includes the surplus jobs that are kept."""
     writes: list[Apply | Delete] = []
     names = set()
     for expected_job in expected:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
+from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion import ExpectedJob
@@ -23,6 +24,7 @@ from rmctl.controllers.workloads.rollout_inputs import (
 )
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.values import changed
@@ -45,6 +47,7 @@ class RolloutPlan:
     """Describes an unschedulable backup job, with a suggested fix."""
     waiting: str = ""
     """Describes a job that keeps its old spec because a peer has no address yet."""
+    surplus: Surplus = field(default_factory=Surplus)
 
     @property
     def rolling(self) -> bool:
@@ -74,7 +77,9 @@ def plan_rollout(
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
     rollout = Rollout.of(batch.progress, phase=_phase(batch, members, policy), updated=updated, total=len(members))
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
-    plan = RolloutPlan(rollout, batch.held, batch.next_check, backup_problem=backup_problem)
+    surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)
+    next_check = earliest((batch.next_check, now + RECHECK_SECONDS)) if surplus.jobs else batch.next_check
+    plan = RolloutPlan(rollout, batch.held, next_check, backup_problem=backup_problem, surplus=surplus)
     if rollout.halt is None:
         return changed(plan, progress=describe_wait(batch, policy, bundle))
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""

@@ -1,0 +1,188 @@
+"""Decides when to delete a bundle's *surplus* jobs: those that its spec no longer has.
+
+A surplus job keeps its spec and keeps serving until the remaining jobs can do without it. Until then it is an ordinary
+peer under the disruption rules, and stays in ready lists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
+from rmctl.controllers.workloads.disruption import is_available, is_serving
+from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.rollout_inputs import is_exempt
+from rmctl.placement import Placed, place
+from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.rollout import RolloutProgress
+from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.records.messages import abridged
+from rmctl.resources.records.progress import QUEUED
+from rmctl.resources.values import changed
+
+MAX_NAMED = 3
+RECHECK_SECONDS = 30.0
+"""Nothing enqueues a bundle when capacity is freed, which may be all that a job needs besides a surplus job's."""
+Obstacles = Mapping[str, Job]
+"""Maps the name of a surplus job to a job that would fit without it."""
+
+
+@dataclass(frozen=True)
+class Surplus:
+    """The surplus jobs that are kept for now. `until` completes the phrase "keeps running until …"."""
+
+    jobs: tuple[Job, ...] = ()
+    until: str = ""
+    enqueue: tuple[Ref, ...] = ()
+    """The job that a deletion frees capacity for."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(job_display_name(job.name) for job in self.jobs)
+
+    def describe(self) -> str:
+        if not self.jobs:
+            return ""
+        verbs = "are no longer in the spec, but keep" if len(self.jobs) > 1 else "is no longer in the spec, but keeps"
+        return f"{abridged(self.names, MAX_NAMED)} {verbs} running until {self.until}"
+
+    def standing_in(self, jobs: Sequence[Job]) -> list[Job]:
+        """Give each job that is down the status of a surplus job that is serving in its place."""
+        serving = {job.spec.entry: job.status for job in self.jobs if is_serving(job)}
+        return [
+            job if is_serving(job) else changed(job, status=serving.get(job.spec.entry, job.status)) for job in jobs
+        ]
+
+
+def keep_surplus(
+    bundle: Bundle,
+    expected: Sequence[ExpectedJob],
+    jobs: Mapping[str, Job],
+    rollout: RolloutProgress,
+    obstacles: Obstacles,
+) -> Surplus:
+    """Return the surplus jobs that must not be deleted yet.
+
+    All jobs of an entry are kept while it is being rolled out, and those of a removed entry during any rollout.
+    Otherwise, one is kept for each remaining job that is unavailable.
+    """
+    names = {desired.key.wire for desired in expected}
+    surplus = [job for name, job in jobs.items() if name not in names and _may_serve(bundle, job, jobs.values())]
+    if not surplus or bundle.spec.update.strategy == "allAtOnce":
+        return Surplus()
+    surplus.sort(key=lambda job: (not is_serving(job), job.spec.index, job.spec.member, job.name))
+    kept: list[Job] = []
+    awaited: list[str] = []
+    for entry in dict.fromkeys(job.spec.entry for job in surplus):
+        candidates = [job for job in surplus if job.spec.entry == entry]
+        remaining = [desired for desired in expected if desired.spec.entry == entry]
+        if not remaining:
+            kept += [job for job in candidates if rollout.is_active and _may_run_twice(job.spec)]
+        elif entry in rollout.groups:
+            kept += candidates
+        else:
+            lacking = [desired.key.display_name for desired in remaining if _is_lacking(desired, jobs)]
+            kept += candidates[: len(lacking)]
+            awaited += lacking
+    until = f"{awaited[0]} is ready" if awaited else "the rollout is complete"
+    is_failing = rollout.halt is not None and rollout.halt.reason != "TimedOut"
+    leaving = None if is_failing else _choose_obstacle(bundle, expected, jobs, kept, obstacles)
+    enqueue = () if leaving is None else (obstacles[leaving.name].ref,)
+    return Surplus(tuple(job for job in kept if job is not leaving), until, enqueue)
+
+
+def _may_serve(bundle: Bundle, job: Job, jobs: Collection[Job]) -> bool:
+    """Return True if the job is a service that is ready, may be ready, or has been kept and may recover.
+
+    A job that is not ready is not kept while it makes a peer wait as the last ready job.
+    """
+    if job.deleting or job.spec.runs_to_completion or job.spec.schedule is not None:
+        return False
+    if is_serving(job):
+        return True
+    peers = (other.status.deferred for other in jobs if other.spec.entry == job.spec.entry)
+    if any(deferred is not None and deferred.reason == "LastReady" for deferred in peers):
+        return False
+    ready = conditions.find(job.status.conditions, "Ready")
+    may_recover = job_display_name(job.name) in bundle.status.surplus or (
+        ready is not None and ready.status == "Unknown"
+    )
+    return may_recover and job.spec.active and job.status.phase not in ("completed", "dropped")
+
+
+def _may_run_twice(spec: JobSpec) -> bool:
+    """Return False if the job must not run alongside itself under a new name, because both would use the same data."""
+    writes_to_node = spec.container is not None and bool(spec.container.writable_directories)
+    return spec.on_disconnect == "replace" and not spec.shares_replica and not writes_to_node
+
+
+def _is_lacking(desired: ExpectedJob, jobs: Mapping[str, Job]) -> bool:
+    job = jobs.get(desired.key.wire)
+    if job is None or job.deleting:
+        return not is_exempt(desired.spec)
+    return not (is_available(job) or is_exempt(job.spec) or job.status.phase == "completed")
+
+
+def _choose_obstacle(
+    bundle: Bundle, expected: Sequence[ExpectedJob], jobs: Mapping[str, Job], kept: Sequence[Job], obstacles: Obstacles
+) -> Job | None:
+    """Choose a kept job to delete early, because another job needs its capacity or its port.
+
+    Such jobs are deleted one at a time, and only within `maxUnavailable`. A removed entry counts as part of the entry
+    that is waiting for it.
+    """
+    if any(job.deleting and not job.blocker_for("Deleting") for job in jobs.values()):
+        return None
+    for job in (job for job in reversed(kept) if job.name in obstacles):
+        remains = any(desired.spec.entry == job.spec.entry for desired in expected)
+        entry = job.spec.entry if remains else obstacles[job.name].spec.entry
+        lacking = sum(_is_lacking(desired, jobs) for desired in expected if desired.spec.entry == entry)
+        covered = sum(is_available(other) for other in kept if other.spec.entry == job.spec.entry and other is not job)
+        if lacking - covered <= bundle.spec.update.max_unavailable or not is_serving(job):
+            return job
+    return None
+
+
+def find_obstacles(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> Obstacles:
+    """Run the placer to find the surplus jobs that keep other jobs from being scheduled.
+
+    A job that would not fit without them either has no obstacles, so an impossible request stops nothing.
+    """
+    if not bundle.status.surplus:
+        return {}
+    kept = [job for job in jobs if job_display_name(job.name) in bundle.status.surplus and not job.deleting]
+    others = [job for job in jobs if job_display_name(job.name) not in bundle.status.surplus and not job.deleting]
+    blocked = filter(_needs_capacity, others)
+    return {obstacle.name: job for job in blocked for obstacle in _obstacles_of(job, kept, others, reader)}
+
+
+def _needs_capacity(job: Job) -> bool:
+    ready, deferred = conditions.find(job.status.conditions, "Ready"), job.status.deferred
+    reason = deferred.reason if deferred is not None else "" if ready is None else ready.reason
+    return reason in ("NoFit", QUEUED) and job.status.observed_generation == job.generation
+
+
+def _obstacles_of(job: Job, kept: Sequence[Job], others: Sequence[Job], reader: FleetReader) -> Iterator[Job]:
+    pool = reader.by_name(Pool, job.spec.pool)
+    if pool is None:
+        return
+    policy = policy_of(pool.spec, reader.scheduling(), archived=pool.deleting, supply=Supply.of(reader, pool.name))
+    siblings = [SiblingSpec.of(other) for other in others if other.uid != job.uid]
+
+    def find_node(*gone: Job) -> str | None:
+        allocations = [allocation.id for other in gone for allocation in reader.allocations(uid=other.uid)]
+        with reader.fleet().without(allocations) as fleet:
+            request = request_for(job.ref, job.spec, siblings, fleet, now=reader.now, pin=job.data_node)
+            outcome = place(request, fleet, policy, seed=0).outcome
+        return outcome.node if isinstance(outcome, Placed) else None
+
+    if pool.spec.queue is None and find_node(job) is not None:  # in a queue, it may be held back by a project limit
+        return
+    if (node := find_node(job, *kept)) is not None:
+        yield from [other for other in kept if other.status.node == node] or kept
