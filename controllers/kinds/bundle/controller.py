@@ -16,8 +16,9 @@ from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
-from rmctl.controllers.workloads.expansion import JOBS_FINALIZER, ExpectedJob
+from rmctl.controllers.workloads.expansion import JOBS_FINALIZER, ExpectedJob, KeptJob
 from rmctl.controllers.workloads.image_pins import pin_bundle
+from rmctl.controllers.workloads.one_offs import jobs_in_force
 from rmctl.controllers.workloads.rollout_inputs import latest_restart, rollout_events
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.resources import conditions, deletion
@@ -57,7 +58,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     jobs = {job.name: job for job in view.jobs}
     broken = bundle_status.find_broken(bundle, view.jobs, now)
     try:
-        expected = cache.expanded(bundle, view.templates)
+        expected = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs)
     except Invalid as invalid:
         return _reject_spec(bundle, view, broken, str(invalid))
     documents = {
@@ -69,10 +70,12 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     images, documents = pin_bundle(bundle, expected, documents, jobs, view.change.restorable)
     plan = plan_rollout(bundle, expected, documents, view, now)
     current_document = partial(held_document, bundle, broken=broken is not None)
-    documents |= {name: current_document(jobs[name]) for name in plan.held}
-    addressing = with_addresses(expected, documents, plan.held, jobs, view.peers, current_document)
+    retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
+    unchanged = plan.held | {job.name for job in plan.surplus.jobs}
+    documents |= {name: current_document(jobs[name]) for name in unchanged}
+    addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
     data = plan_data(bundle, expected, view, now)
-    children = changes(bundle, expected, with_replica_data(addressing.documents, data), jobs)
+    children = changes(bundle, retained, with_replica_data(addressing.documents, data), jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
     held = tuple(sorted(map(job_display_name, plan.held | addressing.held)))
     status = status.model_copy(update={"uses": addressing.uses, "images": images, "held": held, "data": data.replicas})
@@ -86,7 +89,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         children=children,
         texts=texts_of(children, expected),
         events=(*_events(bundle, status, children), *data.events),
-        enqueue=(*data.enqueue, *released_nodes(bundle.status.data, data.replicas)),
+        enqueue=(*data.enqueue, *plan.surplus.enqueue, *released_nodes(bundle.status.data, data.replicas)),
         requeue_after=requeue_after,
     )
 
@@ -113,10 +116,12 @@ def _status(
     missing = [expected_job.spec for expected_job in expected or () if expected_job.key.wire not in created]
     job_counts = bundle_status.counts(jobs, len(missing))
     ready = bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem)
+    if plan.surplus.jobs:
+        ready = ready.model_copy(update={"message": f"{ready.message}; {plan.surplus.describe()}"})
     candidates: tuple[Condition | None, ...] = (
         ready,
         conditions.complete_condition(ready),
-        bundle_status.available_condition(bundle, jobs, missing),
+        bundle_status.available_condition(bundle, plan.surplus.standing_in(jobs), missing),
         bundle_status.resilience_condition(bundle, jobs, view.domains),
         bundle_status.stalled_condition(bundle, jobs, broken, plan, problem),
     )
@@ -128,6 +133,7 @@ def _status(
         jobs=job_counts,
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
+        surplus=bundle.status.surplus if expected is None else plan.surplus.names,
         images=bundle.status.images,
         data=bundle.status.data,
         templates={template.name: template.generation for template in view.used_templates},

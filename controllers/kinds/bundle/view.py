@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
+from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion import run_fingerprint, template_names
 from rmctl.controllers.workloads.peers import restarting_peers
@@ -54,6 +55,7 @@ class BundleView:
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
     """The nodes that the replicas are bound to, unless they have been deleted."""
+    obstacles: Obstacles = field(default_factory=dict)
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -67,7 +69,8 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     change = observe_change(bundle, used, reader)
     bound = (reader.by_name(Node, data.node) for data in bundle.status.data.values() if data.node)
     data_nodes = {node.name: node for node in bound if node is not None}
-    return BundleView(jobs, templates, domains, neighbours, used, change, _is_awaited(bundle, reader), data_nodes)
+    is_awaited, obstacles = _is_awaited(bundle, reader), find_obstacles(bundle, jobs, reader)
+    return BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles)
 
 
 def _is_awaited(bundle: Bundle, reader: FleetReader) -> bool:
