@@ -11,6 +11,7 @@ from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.messages import retry_command
 from rmctl.resources import conditions
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, utc_time
 from rmctl.resources.kinds.bundle import Bundle
@@ -435,6 +436,9 @@ def _restart_command(tx: Tx, job: Job) -> str:
 
 def _pending_change(tx: Tx, job: Job) -> Section:
     bundle = _bundle_of(tx, job)
+    if bundle is not None and job_display_name(job.name) in bundle.status.surplus:
+        kept = f"no longer in the spec of {bundle.ref}; it will be deleted once the remaining jobs have passed"
+        return Section("held", "Pending change", (f"{kept}, or after {quoted('stop', Name(job.ref), '--now')}",))
     is_held = bundle is not None and job_display_name(job.name) in bundle.status.held
     waiting = f"waiting for its turn in the rollout; `rmctl why {job.belongs_to}` shows the progress"
     return Section("held", "Pending change", (waiting,) if is_held else ())

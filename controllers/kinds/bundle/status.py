@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
 from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.controllers.workloads.one_offs import keeps_result
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
@@ -78,7 +79,7 @@ def has_failed(bundle: Bundle, job: Job) -> bool:
 
 def _is_current(bundle: Bundle, job: Job) -> bool:
     """Return True if the job has observed the bundle's current generation. A restart or an edit allows a retry."""
-    return job.status.history_generation >= bundle.generation
+    return job.status.history_generation >= bundle.generation or keeps_result(bundle, job)
 
 
 def job_display_name(job: Job) -> str:
