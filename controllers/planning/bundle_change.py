@@ -1,28 +1,21 @@
-"""Compares a changed bundle's current and desired jobs, to compute freed capacity and `plan` warnings."""
+"""Compares a changed bundle's current and desired jobs, to compute freed capacity and warnings."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.jobs import desired_document
-from rmctl.controllers.kinds.bundle.rollout import plan_rollout
+from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
+from rmctl.controllers.kinds.job.array.view import is_new
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.workloads.disruption import (
-    Budget,
-    Proceed,
-    Request,
-    Urgency,
-    Wait,
-    explain,
-    is_same_group,
-    may_disrupt,
-)
 from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, restarts, template_names
+from rmctl.controllers.workloads.one_offs import jobs_in_force
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
@@ -33,14 +26,67 @@ from rmctl.store.db.transaction import Tx
 
 @dataclass(frozen=True)
 class BundleChange:
-    """A bundle's desired jobs (`expected`), alongside its existing jobs by name (`jobs`).
+    """A changed bundle and the jobs that it expands to (`requested`), alongside its existing jobs by name (`jobs`)."""
 
-    `held` names the jobs whose restart the rollout postpones until the other jobs are ready.
-    """
-
-    expected: tuple[ExpectedJob, ...]
+    bundle: Bundle
+    requested: tuple[ExpectedJob, ...]
     jobs: Mapping[str, Job]
-    held: frozenset[str]
+    now: float
+
+    @cached_property
+    def expected(self) -> tuple[ExpectedJob, ...]:
+        """The jobs that the bundle will have."""
+        return jobs_in_force(self.bundle, self.requested, self.jobs.values())
+
+    @cached_property
+    def rollout(self) -> RolloutPlan:
+        """The first step of the rollout."""
+        documents = {
+            name: desired_document(self.bundle, desired.document, self.jobs.get(name), broken=False)
+            for name, desired in self._by_name.items()
+        }
+        return plan_rollout(self.bundle, self.expected, documents, BundleView(tuple(self.jobs.values())), self.now)
+
+    @property
+    def held(self) -> frozenset[str]:
+        """The names of the jobs whose restart the rollout postpones until the other jobs are ready."""
+        return self.rollout.held
+
+    @cached_property
+    def updated(self) -> tuple[tuple[Job, JobSpec], ...]:
+        """The existing jobs that need a new instance, each with its new spec."""
+        pairs = ((self.jobs.get(name), desired.spec) for name, desired in self._by_name.items())
+        return tuple(
+            (job, spec)
+            for job, spec in pairs
+            if job is not None and not job.deleting and needs_new_instance(job.spec, spec, job.status.run_fingerprint)
+        )
+
+    @cached_property
+    def removed(self) -> tuple[Job, ...]:
+        """The existing jobs that the bundle no longer has."""
+        return tuple(job for name, job in self.jobs.items() if name not in self._by_name and not job.deleting)
+
+    @cached_property
+    def repeated_entries(self) -> frozenset[str]:
+        """The entries that have completed, and will run again or run further tasks."""
+        entries = {job.spec.entry for job, _ in self.updated if job.status.phase == "completed" and not job.spec.tasks}
+        for name, desired in self._by_name.items():
+            job, tasks = self.jobs.get(name), desired.spec.tasks
+            if (
+                job is None
+                or job.spec.tasks is None
+                or tasks is None
+                or job.status.phase not in ("completed", "dropped")
+            ):
+                continue
+            if tasks.size > job.spec.tasks.size or is_new(self.bundle.spec.rerun_at, job.spec.rerun_at):
+                entries.add(job.spec.entry)
+        return frozenset(entries)
+
+    @cached_property
+    def _by_name(self) -> Mapping[str, ExpectedJob]:
+        return {desired.key.wire: desired for desired in self.expected}
 
     def restarts(self, desired: ExpectedJob) -> bool:
         """Return True if the change terminates the job's current instance."""
@@ -55,9 +101,10 @@ class BundleChange:
     def released_immediately(self) -> Iterator[Job]:
         """Yield the jobs that free their capacity as soon as the change is applied.
 
-        These are the jobs that the change deletes, and those that the rollout restarts without waiting.
+        These are the jobs that the rollout restarts without waiting, and those that the change removes, which give way
+        if another job of the bundle needs their capacity.
         """
-        expected = {desired.key.wire: desired for desired in self.expected}
+        expected = self._by_name
         for name, job in self.jobs.items():
             if name not in expected or (name not in self.held and self.restarts(expected[name])):
                 yield job
@@ -66,14 +113,8 @@ class BundleChange:
 def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
     templates = {template.name: template.spec for template in named if template is not None}
-    expected = expand(bundle.name, bundle.spec, templates)
     jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
-    documents = {
-        desired.key.wire: desired_document(bundle, desired.document, jobs.get(desired.key.wire), broken=False)
-        for desired in expected
-    }
-    plan = plan_rollout(bundle, expected, documents, BundleView(tuple(jobs.values())), reader.now)
-    return BundleChange(expected, jobs, plan.held)
+    return BundleChange(bundle, expand(bundle.name, bundle.spec, templates), jobs, reader.now)
 
 
 def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:
@@ -94,48 +135,5 @@ def release(reader: FleetReader, job: Job, view: FleetView) -> None:
         view.drop_claim(allocation.id)
 
 
-def stops_first(spec: JobSpec) -> str:
-    why = f"it must share a node with {spec.co_locate_with[0]}" if spec.co_locate_with else "no other node fits"
-    return f"would stop before its new instance starts, despite migrationStrategy: overlap: {why}"
-
-
 def keeps_running(node: str) -> str:
     return f"would keep running on {node} with its old spec until the new one fits"
-
-
-def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) -> Iterator[str]:
-    """Yield warnings if the change would leave the job's entry without ready jobs, or if its update would wait."""
-    job = change.jobs.get(desired.key.wire)
-    if job is None or job.spec.tasks is not None:
-        return
-    remaining_names = {expected.key.wire for expected in change.expected}
-    remaining = [other for name, other in change.jobs.items() if name in remaining_names]
-    budget = Budget.of(bundle)
-    if _loses_last_ready_peer(job, change, remaining, budget):
-        entry = f"{bundle.name}/{job.spec.entry}"
-        yield f"is not ready, and lowering the count deletes the ready jobs: {entry} will have no ready jobs"
-    if job.spec.is_cron or not needs_new_instance(job.spec, desired.spec, job.status.run_fingerprint):
-        return
-    siblings = [other for other in remaining if other.uid != job.uid]
-    request = Request("update", overlap=desired.spec.migration_strategy == "overlap")
-    match may_disrupt(job, siblings, request, budget):
-        case Wait(reason="RunningToCompletion"):
-            yield "is a run-to-completion job and would be updated only after it finishes"
-        case Wait(reason="LastReady") as wait:
-            yield f"would wait: {explain(wait, 'update')}"
-        case _:
-            pass
-
-
-def _loses_last_ready_peer(job: Job, change: BundleChange, remaining: list[Job], budget: Budget) -> bool:
-    """Return True if the change deletes every ready job in this job's bundle entry.
-
-    To avoid duplicate warnings, this returns True only for the first of the entry's remaining jobs.
-    """
-    if job is not next(other for other in remaining if is_same_group(job, other)):
-        return False
-    staying = {other.uid for other in remaining}
-    deleted = (other for other in change.jobs.values() if other.uid not in staying and not other.deleting)
-    request = Request("deletion", Urgency.OVERRIDE)
-    verdicts = (may_disrupt(other, remaining, request, budget) for other in deleted if is_same_group(job, other))
-    return any(isinstance(verdict, Proceed) and verdict.leaves_none_ready for verdict in verdicts)

@@ -14,14 +14,7 @@ from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.planning import array_preview
-from rmctl.controllers.planning.bundle_change import (
-    BundleChange,
-    change_warnings,
-    keeps_running,
-    read_change,
-    release,
-    stops_first,
-)
+from rmctl.controllers.planning.bundle_change import BundleChange, keeps_running, read_change, release
 from rmctl.controllers.planning.dependency_preview import allocations_of, describe_waits, ended_entries
 from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
@@ -109,7 +102,7 @@ class Preview:
     tasks: str = ""
     """For an array, how many tasks it would run, and how many of them concurrently."""
     warnings: tuple[str, ...] = ()
-    """Warnings that the change would disrupt the job, or would be delayed. Each is worded to follow the job's name."""
+    """What would happen to a running job that does not fit. Each warning is worded to follow the job's name."""
 
 
 def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
@@ -200,12 +193,7 @@ def preview(
         if waiting := check_gang(reader, planned, specs, change.jobs.get(members[0].key.wire)):
             for member in members:
                 placed[member.key] = replace(placed[member.key], message=waiting.reason, outcome=waiting.outcome)
-    return tuple(
-        replace(
-            placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))
-        )
-        for desired in active
-    )
+    return tuple(placed[desired.key] for desired in active)
 
 
 def _active(change: BundleChange, desired: ExpectedJob) -> bool:
@@ -231,24 +219,23 @@ def _preview_job(
     if pool is None:
         return _placed(reader, bundle, desired, change, planned, traced=traced)
     remaining, failed = array_preview.outlook(reader, job, spec)
-    warnings = tuple(array_preview.spec_warnings(reader, job, spec))
     if not remaining:
         retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
         message, outcome = (retry, "dropped") if failed else ("has completed", "completed")
-        return Preview(name, None, None, message, outcome, warnings=warnings)
+        return Preview(name, None, None, message, outcome)
     if nodes := [allocation.node for allocation in reader.allocations(uid=job.uid)] if job is not None else []:
         first = Preview(name, min(nodes), None, "is running its tasks", "runs")
     else:
         first = _placed(reader, bundle, desired, change, planned, traced=traced)
     if first.node is None and first.machine is None:
-        return replace(first, warnings=warnings)
+        return first
     ref = Ref("job", desired.key.wire, bundle.project)
     request = request_for(ref, spec, _siblings(bundle, desired, change), planned.view, now=reader.now)
     provisioner, turn = _provisioner(pool, None, spec, planned, reader), job_turn(reader, planned, pool, ref, spec, job)
     tasks = array_preview.claim_more_slots(
         reader, planned, provisioner, request, spec, name=name, turn=turn, slots=len(nodes) or 1, remaining=remaining
     )
-    return replace(first, tasks=tasks, warnings=warnings)
+    return replace(first, tasks=tasks)
 
 
 def _siblings(bundle: Bundle, desired: ExpectedJob, change: BundleChange) -> list[SiblingSpec]:
@@ -317,14 +304,10 @@ def _placed(
         return replace(_unchanged(job, desired, change, view, min(allocated.values())), tree=trace_text)
     other_image = bool(allocated and changed and job and desired.spec.image and job.spec.image != desired.spec.image)
     current_node = job.status.node if job is not None and is_serving(job) else None
-    overlaps = (
-        current_node is not None
-        and desired.spec.migration_strategy == "overlap"
-        and not desired.spec.runs_to_completion
+    may_overlap = desired.spec.migration_strategy != "stopThenStart" and not (
+        desired.spec.runs_to_completion or desired.spec.co_locate_with
     )
-    may_overlap = overlaps and not desired.spec.co_locate_with
     assignment = _assign_elsewhere(request, view, provisioner, current_node) if may_overlap and current_node else None
-    warnings = (stops_first(desired.spec),) if overlaps and assignment is None else ()
     preferred = min(allocated.values()) if other_image else None
     turn = job_turn(reader, planned, pool, ref, desired.spec, job)
     with view.with_claims([] if turn is None or allocated else turn.held_claims()):
@@ -339,9 +322,7 @@ def _placed(
             view.put_claim(claim_for(request, chosen, f"preview/{desired.key.wire}", devices, inside))
             if chosen in planned.launches:
                 message = planned.launches[chosen].add(name)
-                return Preview(
-                    name, None, tier, message, "provision", tree=trace_text, machine=chosen, warnings=warnings
-                )
+                return Preview(name, None, tier, message, "provision", tree=trace_text, machine=chosen)
             within = inside.name if inside is not None else None
             candidates = random_candidates(result, policy.ranking)
             node_view = view.node(chosen)
@@ -357,7 +338,6 @@ def _placed(
                 reservation=within,
                 drawn=candidates,
                 pulls=pulls,
-                warnings=warnings,
             )
         case _:
             message, suggestions, missing = _advice(request, policy, planned, is_new=job is None)

@@ -184,12 +184,16 @@ def test_no_request_fails_behind_nginx(cluster: tuple[Fleet, Process]) -> None:
             run(fleet, "uncordon", node)
         with traffic.during("migration"):
             run(fleet, "migrate", "site/web-2", "--wait")
+        with traffic.during("lower count and update"):
+            apply_site(fleet, 5, count=1)
+            wait_for_jobs(fleet, "site", lambda jobs: jobs.keys() == {"web", "proxy"})
         with traffic.during("lower count"):
-            apply_site(fleet, 4, **single)
+            apply_site(fleet, 5, count=2)
+            apply_site(fleet, 5, **single)
             wait_for_jobs(fleet, "site", lambda jobs: jobs.keys() == {"web", "proxy"})
         with traffic.during("update with overlap"):
-            apply_site(fleet, 5, **single)
-            traffic.wait_for_version(5)
+            apply_site(fleet, 6, **single)
+            traffic.wait_for_version(6)
             wait_for_jobs(fleet, "site", lambda jobs: not jobs["web"].get("move"))
         with traffic.during("migration with overlap"):
             run(fleet, "migrate", "site/web", "--wait")

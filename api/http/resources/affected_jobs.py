@@ -1,4 +1,4 @@
-"""Finds the jobs that a write restarts, stops, deletes or leaves stopped."""
+"""Finds the jobs that a write restarts, stops, deletes or leaves stopped, and the warnings about them."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ from rmctl.api.http.resources.volumes import (
     removed_bundle_volumes,
     volumes_of_job,
 )
+from rmctl.api.http.services import CrowdedFinder
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.planning.bundle_change import BundleChange
+from rmctl.controllers.planning.change_warnings import JobWarning, change_warnings, stop_warnings
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.expansion import interruptions, template_names
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.controllers.workloads.service_jobs import selects
@@ -56,6 +61,7 @@ class Interrupted(NamedTuple):
     bundle_volumes: tuple[LostVolume, ...] = ()
     reruns: tuple[AffectedJob, ...] = ()
     """The completed jobs that will run again."""
+    job_warnings: tuple[JobWarning, ...] = ()
 
     @property
     def volumes(self) -> tuple[LostVolume, ...]:
@@ -76,16 +82,15 @@ class Interrupted(NamedTuple):
 UNINTERRUPTED = Interrupted()
 
 
-def interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Interrupted:
+def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded: CrowdedFinder) -> Interrupted:
     try:
-        new_jobs = expected_jobs(bundle.ref, bundle.spec, lookups)
+        requested = expected_jobs(bundle.ref, bundle.spec, lookups)
     except Invalid:
         return UNINTERRUPTED
-    jobs = {
-        JobKey(job.spec.bundle, job.spec.role, job.spec.job_name): job
-        for job in list_jobs(tx, bundle.uid)
-        if not job.deleting
-    }
+    existing = {job.name: job for job in list_jobs(tx, bundle.uid) if not job.deleting}
+    change = BundleChange(bundle, requested, existing, tx.now)
+    new_jobs = change.expected
+    jobs = {JobKey(job.spec.bundle, job.spec.role, job.spec.job_name): job for job in existing.values()}
     running = {key: job for key, job in jobs.items() if job.status.phase in RUNNING_PHASES}
     completed = {key: job.spec for key, job in jobs.items() if job.status.phase == "completed"}
     runs = {key: job.status.run_fingerprint for key, job in jobs.items()}
@@ -104,28 +109,44 @@ def interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Inte
         )
 
     deleted = [key for key in jobs if key not in retained and key not in running]
-    volumes = removed_bundle_volumes(bundle, jobs.values(), bundle.spec) if isinstance(bundle, Bundle) else ()
+    volumes = removed_bundle_volumes(bundle, jobs.values(), bundle.spec)
     restarted = affected((*interrupted.restarts, *dependents))
     reruns = affected(interruptions(completed, new_jobs, runs).restarts)
-    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), tuple(volumes), reruns)
+    waiting = list_dependents(Reader(tx, 0.0), bundle.project, bundle.name) if change.repeated_entries else ()
+    warnings = change_warnings(change, waiting, find_crowded(tx, change))
+    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), tuple(volumes), reruns, warnings)
 
 
-def interrupted_by_template(tx: Tx, template: AnyResource, lookups: Lookups) -> Interrupted:
+def interrupted_by_template(
+    tx: Tx, template: AnyResource, lookups: Lookups, find_crowded: CrowdedFinder
+) -> Interrupted:
     users = (resources.find(tx, ref) for ref in referrers.find(tx, template.ref) if ref.kind == "bundle")
     bundles = [
-        interrupted_by_bundle(tx, bundle, lookups)
+        (bundle, interrupted_by_bundle(tx, bundle, lookups, find_crowded))
         for bundle in users
-        if bundle is not None and template.name in template_names(bundle.spec)
+        if isinstance(bundle, Bundle) and template.name in template_names(bundle.spec)
     ]
     return Interrupted(
-        tuple(job for interrupted in bundles for job in interrupted.restarts),
-        tuple(job for interrupted in bundles for job in interrupted.ends),
-        tuple(job for interrupted in bundles for job in interrupted.deletes),
-        reruns=tuple(job for interrupted in bundles for job in interrupted.reruns),
+        tuple(job for _, interrupted in bundles for job in interrupted.restarts),
+        tuple(job for _, interrupted in bundles for job in interrupted.ends),
+        tuple(job for _, interrupted in bundles for job in interrupted.deletes),
+        reruns=tuple(job for _, interrupted in bundles for job in interrupted.reruns),
+        job_warnings=tuple(
+            warning
+            for bundle, interrupted in bundles
+            if interrupted.job_warnings and not _is_changed_too(bundle, lookups)
+            for warning in interrupted.job_warnings
+        ),
     )
 
 
-def interrupted_by_node_service(tx: Tx, service: AnyResource, _lookups: Lookups) -> Interrupted:
+def _is_changed_too(bundle: Bundle, lookups: Lookups) -> bool:
+    """Return True if the request also changes the bundle, earlier or later. That write gives the warnings."""
+    submitted = lookups.bundle(bundle.project, bundle.name) or {}
+    return bundle.status.observed_generation != bundle.generation or submitted.get("jobs") != bundle.document["jobs"]
+
+
+def interrupted_by_node_service(tx: Tx, service: AnyResource, *_: object) -> Interrupted:
     """A node service's jobs end on the nodes that it no longer selects."""
     ends = []
     for job in list_jobs(tx, service.uid):
@@ -142,9 +163,10 @@ def warn_of_stopped_jobs(tx: Tx, live: Bundle, written: Bundle) -> list[str]:
     return _stopped_warning(list_jobs(tx, written.uid)) if is_applied else []
 
 
-def warn_if_still_stopped(_tx: Tx, live: Job, written: Job) -> list[str]:
-    was_stopped = live.document.get("active") is False
-    return _stopped_warning([written]) if was_stopped and written.generation != live.generation else []
+def warn_of_job_write(_tx: Tx, live: Job, written: Job) -> list[str]:
+    if live.document.get("active") is False and written.generation != live.generation:
+        return _stopped_warning([written])
+    return list(map(str, stop_warnings(live, written)))
 
 
 def _stopped_warning(jobs: Iterable[Job]) -> list[str]:

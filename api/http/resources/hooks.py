@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations
-from rmctl.api.http.services import Caller
+from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
 from rmctl.controllers.admission.drain import validate_drain
@@ -47,7 +47,9 @@ class Hooks(NamedTuple):
     """Checks a replace or patch, given the resource and its fields before and after."""
     update_manager: str = ""
     """The field manager for every replace and patch, instead of the caller's."""
-    interrupted: Callable[[Tx, Any, Lookups], affected_jobs.Interrupted] = lambda *_: affected_jobs.UNINTERRUPTED
+    interrupted: Callable[[Tx, Any, Lookups, CrowdedFinder], affected_jobs.Interrupted] = lambda *_: (
+        affected_jobs.UNINTERRUPTED
+    )
     """Finds the jobs that a new generation interrupts."""
     is_restart: Callable[[Any, Any], bool] = lambda *_: False
     """Whether a replace or patch is an explicit restart, whose restarted jobs are not reported."""
@@ -100,7 +102,7 @@ HOOKS = {
     "drain": Hooks(validate=validate_drain),
     "interruption": Hooks(validate=validate_drain),
     "job": Hooks(
-        warnings=affected_jobs.warn_if_still_stopped,
+        warnings=affected_jobs.warn_of_job_write,
         on_create=job_writes.reject_creation,
         validate_update=job_writes.check_update,
         update_manager=job_writes.VERBS_MANAGER,

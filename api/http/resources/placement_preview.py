@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.api.http.resources import writes
@@ -70,6 +71,10 @@ def preview_admission(
     unplaceable: list[Document] = []
     bundles = [written.resource for written in results if isinstance(written.resource, Bundle)]
     scratch = services.scratch(tx, bundles, fleet)
+    job_warnings: dict[tuple[str, str], list[str]] = {}
+    for written in results:
+        for job, text in written.interrupted.job_warnings:
+            job_warnings.setdefault((written.resource.project, job), []).append(text)
     for written in results:
         item: Document = {}
         match written.resource:
@@ -78,6 +83,7 @@ def preview_admission(
                     previews = services.plan(tx, owner, traced, scratch)
                 else:
                     previews = services.plan_service(tx, owner, scratch)
+                previews = [_with_warnings(preview, job_warnings, owner.project) for preview in previews]
                 item["placements"] = [_preview_document(preview) for preview in previews]
                 item["warnings"] = [text for preview in previews for text in _warnings(preview)]
                 unplaceable += [
@@ -107,6 +113,12 @@ def preview_admission(
         launches["spend"] = []
     kind = "noCapacity" if unplaceable else "ok"
     return AdmissionPreview(tuple(items), launches, {"kind": kind, "unplaceable": unplaceable})
+
+
+def _with_warnings(preview: Preview, warnings: Mapping[tuple[str, str], Sequence[str]], project: str) -> Preview:
+    """Repeat the write's warnings about a job in that job's preview."""
+    texts = warnings.get((project, preview.job))
+    return replace(preview, warnings=(*preview.warnings, *texts)) if texts else preview
 
 
 def _ref_document(ref: Ref) -> Document:

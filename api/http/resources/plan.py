@@ -98,7 +98,9 @@ class PlanRoutes(RouteGroup):
             ]
             plan = plan_document(results, preview_admission(tx, self._services, fleet, results, caller, traced=traced))
             placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
-            warnings += [f"{job['job']} {text}" for job in placements for text in job.get("warnings", ())]
+            given = {text for result in results for text in result.warnings}
+            texts = (f"{job['job']} {text}" for job in placements for text in job.get("warnings", ()))
+            warnings += [text for text in texts if text not in given]
             if summaries := catalog_summaries(pools, catalogs):
                 plan["catalogs"] = summaries
                 warnings += catalog_warnings(summaries)

@@ -393,7 +393,8 @@ def _result(
 
     def report(lookups: Lookups) -> tuple[list[str], Interrupted]:
         consequences = list(hooks.warnings(tx, live, written))
-        return consequences, hooks.interrupted(tx, written, lookups) if spec_changed else UNINTERRUPTED
+        interrupted = hooks.interrupted(tx, written, lookups, options.find_crowded) if spec_changed else UNINTERRUPTED
+        return [*consequences, *map(str, interrupted.job_warnings)], interrupted
 
     # The report reads every affected job. It is only informational, so the rehearsal's result is recent enough.
     inputs = (live.uid, live.generation, live.annotations, written.document, written is live)

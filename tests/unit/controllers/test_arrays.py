@@ -302,10 +302,9 @@ def test_a_plan_counts_the_tasks_left_to_run_and_repeats_none(fleet: ArrayFleet)
 
     fleet.exit_code = lambda task: int(task.index == 1)
     fleet.submit(3)
-    assert (plan(tasks=3).outcome, plan(tasks=3).warnings) == ("dropped", ())
+    assert plan(tasks=3).outcome == "dropped"
     grown = plan(tasks=9, command=["true"])
     assert (grown.outcome, grown.tasks) == ("placed", "6 tasks to run, 2 at a time")
-    assert grown.warnings == ("would not repeat the 3 tasks that it has started; only later ones would change",)
     fleet.hold_tasks()
     fleet.submit(9, count=1)
     assert (plan(tasks=9).outcome, plan(tasks=9).tasks) == ("runs", "6 tasks to run, 2 at a time")

@@ -12,6 +12,7 @@ import pytest
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.overlap_preview import find_crowded
 from rmctl.controllers.planning.preview import preview
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources.conditions import condition
@@ -91,6 +92,16 @@ class Site:
         body = {"documents": [a_document("bundle", "w", a_bundle(entry))], "fieldManager": "rmctl"}
         return self.client.post(f"{API}/plan", json=body)
 
+    def warnings_of(self, entry: dict[str, Any]) -> list[str]:
+        """Return the warnings of a change, which must be the same for a plan, an apply and a patch."""
+        planned = self.plan(entry)
+        texts = [text.removeprefix("bundle/w: ") for text in warnings(planned)]
+        assert planned.json()["items"][0]["warnings"] == [f"job/{text}" for text in texts]
+        assert warnings(self.served.apply(a_document("bundle", "w", a_bundle(entry)), dryRun=True)) == warnings(planned)
+        patched = self.served.patch("namespaces/default/bundles/w", {"spec": {"jobs": [entry]}}, dryRun="All")
+        assert [text for text in warnings(patched) if not text.startswith(("restarts:", "ends:"))] == texts
+        return texts
+
     def migrate(self, job: str, **spec: Any) -> httpx.Response:
         return self.client.post(f"{PROJECT}/migrations", json=a_document("migration", "0a1b2c3d", {"job": job, **spec}))
 
@@ -111,6 +122,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, site.fleet()),
         copy_fleet=lambda: site.fleet().copy_view(),
         scratch=lambda tx, bundles, view: fleet_after(tx, bundles, site.fleet(), view),
+        find_crowded=lambda tx, change: find_crowded(tx, change, site.fleet()),
         plan=lambda tx, bundle, traced, planned: preview(tx, bundle, site.fleet(), planned, traced=traced),
     ) as served:
         site = Site(served)
@@ -229,34 +241,33 @@ def test_a_completed_run_may_be_restarted(site: Site) -> None:
     assert site.served.patch("namespaces/default/jobs/w.primary.dump", restart).status_code == 200
 
 
-def test_a_plan_warns_if_a_lower_count_leaves_no_ready_job(site: Site) -> None:
+def test_a_write_warns_if_a_lower_count_removes_the_only_ready_jobs(site: Site) -> None:
     site.run(a_job_entry(count=3), "abc")
-    assert warnings(site.plan(a_job_entry())) == []
+    assert site.warnings_of(a_job_entry()) == []
     site.set_status("web", conditions=())
-    assert warnings(site.plan(a_job_entry(count=2))) == []
-    assert warnings(site.plan(a_job_entry())) == [
-        "w/primary/web is not ready, and lowering the count deletes the ready jobs: w/web will have no ready jobs"
+    assert site.warnings_of(a_job_entry(count=2)) == []
+    assert site.warnings_of(a_job_entry()) == [
+        "w/primary/web is not ready, so w/primary/web-2 will keep running until it is, or needs the capacity"
     ]
 
 
-@pytest.mark.parametrize(
-    ("free", "node", "expected"),
-    [
-        ("b", "b", []),
-        (
-            "",
-            "a",
-            ["would stop before its new instance starts, despite migrationStrategy: overlap: no other node fits"],
-        ),
-    ],
-)
-def test_a_plan_warns_if_an_overlapping_update_has_to_stop_first(
-    site: Site, free: str, node: str, expected: Any
-) -> None:
-    site.run(a_job_entry(migrationStrategy="overlap"), "a", free=free)
-    planned = site.plan(a_job_entry(migrationStrategy="overlap", env={"V": "2"}))
-    (placement,) = planned.json()["items"][0]["placements"]
-    assert (placement["node"], warnings(planned)) == (node, [f"w/primary/web {text}" for text in expected])
+def test_a_write_warns_if_the_last_ready_job_has_to_wait(site: Site) -> None:
+    site.run(a_job_entry(count=2), "ab")
+    site.set_status("web-2", conditions=())
+    (warning,) = site.warnings_of(a_job_entry(count=2, env={"V": "2"}))
+    assert warning.startswith("w/primary/web will wait: it is the last ready job, and w/primary/web-2 is not ready")
+    assert site.warnings_of(a_job_entry(env={"V": "2"})) == [], "an unready surplus job is deleted first"
+
+
+@pytest.mark.parametrize(("strategy", "loss"), [("overlap", ""), ("handover", " and lose its position")])
+@pytest.mark.parametrize("free", ["", "b"])
+def test_a_write_warns_if_an_update_has_to_stop_first(site: Site, strategy: str, loss: str, free: str) -> None:
+    site.run(a_job_entry(migrationStrategy=strategy), "a", free=free)
+    changed = a_job_entry(migrationStrategy=strategy, env={"V": "2"})
+    (placement,) = site.plan(changed).json()["items"][0]["placements"]
+    warning = f"w/primary/web will stop before its new instance starts{loss}, despite migrationStrategy: {strategy}"
+    expected = ("b", []) if free else ("a", [f"{warning}: no other node fits"])
+    assert (placement["node"], site.warnings_of(changed)) == expected
 
 
 def test_a_plan_warns_that_an_unschedulable_change_leaves_the_old_instance_running(site: Site) -> None:
@@ -265,12 +276,10 @@ def test_a_plan_warns_that_an_unschedulable_change_leaves_the_old_instance_runni
     assert warnings(planned) == ["w/primary/web would keep running on a with its old spec until the new one fits"]
 
 
-def test_a_plan_warns_that_a_change_waits_for_the_current_run(site: Site) -> None:
+def test_a_write_warns_that_a_change_waits_for_the_current_run(site: Site) -> None:
     site.run(DUMP, "a")
-    planned = site.plan({**DUMP, "env": {"V": "2"}})
-    assert warnings(planned) == [
-        "w/primary/dump is a run-to-completion job and would be updated only after it finishes"
-    ]
+    warning = "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"
+    assert site.warnings_of({**DUMP, "env": {"V": "2"}}) == [f"w/primary/dump {warning}"]
 
 
 def test_why_shows_a_deferral_and_the_permit_that_it_waits_for(site: Site) -> None:

@@ -1,0 +1,165 @@
+"""Warns about what a change to a bundle does to its existing jobs. Every write and every plan shows these warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.kinds.job.array.view import is_new
+from rmctl.controllers.messages import counted
+from rmctl.controllers.planning.bundle_change import BundleChange
+from rmctl.controllers.workloads.dependencies import entries_of
+from rmctl.controllers.workloads.disruption import Budget, Request, Wait, explain, is_serving, may_disrupt
+from rmctl.controllers.workloads.expansion import KeptJob
+from rmctl.resources import merge
+from rmctl.resources.canonical_json import without
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_dependencies import EntryKey
+from rmctl.resources.names import job_display_name
+from rmctl.resources.records.messages import abridged
+
+MAX_NAMED = 5
+LOSES_PLACE = "will lose its place in the queue, so later jobs may start before it"
+DERIVED_FIELDS = (
+    "active",
+    "historyGeneration",
+    "imageDigest",
+    "images",
+    "peers",
+    "placingStopped",
+    "restartedAt",
+    "retriedAt",
+)
+"""The fields of a job's spec that do not come from its entry."""
+
+
+class JobWarning(NamedTuple):
+    """`job` is a display name, and `text` is worded to follow it."""
+
+    job: str
+    text: str
+
+    @classmethod
+    def of(cls, job: Job, text: str) -> JobWarning:
+        return cls(job_display_name(job.name), text)
+
+    def __str__(self) -> str:
+        return f"{self.job} {self.text}"
+
+
+def change_warnings(
+    change: BundleChange, dependents: Sequence[Job] = (), crowded: Collection[str] = ()
+) -> tuple[JobWarning, ...]:
+    """Return the consequences of a change that its author may not expect.
+
+    `dependents` are the jobs whose `after` names the bundle, and `crowded` is the result of `find_crowded`.
+    """
+    return (
+        *_ignored_edit(change),
+        *_surplus_jobs(change),
+        *(
+            JobWarning.of(job, text)
+            for job, desired in change.updated
+            for text in _update_warnings(change, job, desired, is_crowded=job.name in crowded)
+        ),
+        *_outdated_dependents(change, dependents),
+        *_requeued_gangs(change),
+    )
+
+
+def _ignored_edit(change: BundleChange) -> Iterator[JobWarning]:
+    """Name the changes that do not apply to a one-off command, because they would run it again."""
+    if not isinstance(first := change.expected[0], KeptJob):
+        return
+    requested = {desired.key: desired.document for desired in change.requested}
+    before, after = (
+        without(spec, *DERIVED_FIELDS) for spec in (first.document, requested.get(first.key, first.document))
+    )
+    changes = sorted(".".join(path) for path in merge.changed(before, after))
+    if requested.keys() != {kept.key for kept in change.expected}:
+        changes.append("the set of jobs")
+    ignored = f"has already started, so these changes do not apply to it: {abridged(changes, MAX_NAMED)}"
+    remedy = f"To run the command again with them, use {quoted('restart', change.bundle.ref)}"
+    yield JobWarning(first.key.display_name, f"{ignored}. {remedy}")
+
+
+def _surplus_jobs(change: BundleChange) -> Iterator[JobWarning]:
+    """Warn about each entry whose only ready jobs are the ones that the change removes."""
+    for entry in dict.fromkeys(job.spec.entry for job in change.removed if is_serving(job)):
+        existing = (change.jobs.get(desired.key.wire) for desired in change.expected if desired.spec.entry == entry)
+        remaining = [job for job in existing if job is not None]
+        if not remaining or remaining[0].spec.runs_to_completion or any(map(is_serving, remaining)):
+            continue
+        if kept := [job_display_name(job.name) for job in change.rollout.surplus.jobs if job.spec.entry == entry]:
+            text = f"is not ready, so {abridged(kept, MAX_NAMED)} will keep running until it is, or needs the capacity"
+        else:
+            text = f"is not ready, and the change deletes the ready jobs: {change.bundle.name}/{entry} will have none"
+        yield JobWarning.of(remaining[0], text)
+
+
+def _update_warnings(change: BundleChange, job: Job, desired: JobSpec, *, is_crowded: bool) -> Iterator[str]:
+    if job.spec.tasks is not None:
+        tasks = job.status.tasks
+        started = 0 if tasks is None else tasks.completed + tasks.failed + tasks.running
+        if started and not is_new(change.bundle.spec.rerun_at, job.spec.rerun_at):
+            yield f"will not repeat the {counted(started, 'task')} that it has started; only later ones will change"
+        return
+    if is_crowded:
+        yield _stops_first(desired)
+    if job.spec.is_cron or (job.spec.gang_size is not None and job.spec.rank > 0):
+        return
+    request = Request("update", overlap=desired.migration_strategy != "stopThenStart")
+    unready = {other.uid for other in change.removed if not is_serving(other)}
+    siblings = [other for other in change.jobs.values() if other.uid != job.uid and other.uid not in unready]
+    match may_disrupt(job, siblings, request, Budget.of(change.bundle)):
+        case Wait(reason="RunningToCompletion"):
+            yield "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"
+        case Wait(reason="LastReady") as wait:
+            yield f"will wait: {explain(wait, 'update')}"
+        case _:
+            pass
+
+
+def _stops_first(spec: JobSpec) -> str:
+    why = f"it must share a node with {spec.co_locate_with[0]}" if spec.co_locate_with else "no other node fits"
+    lost = " and lose its position" if spec.migration_strategy == "handover" else ""
+    return (
+        f"will stop before its new instance starts{lost}, despite migrationStrategy: {spec.migration_strategy}: {why}"
+    )
+
+
+def _outdated_dependents(change: BundleChange, dependents: Sequence[Job]) -> Iterator[JobWarning]:
+    """Name the finite jobs that have already used the results of an entry that will produce new ones."""
+    repeated = {EntryKey(change.bundle.name, entry) for entry in change.repeated_entries}
+    replaced = {job.uid for job in change.removed} | {job.uid for job, _ in change.updated if job.spec.tasks is None}
+    for job in dependents:
+        is_repeated = EntryKey(job.spec.bundle, job.spec.entry) in repeated
+        is_finite = job.spec.runs_to_completion or job.status.phase == "completed"
+        if job.deleting or job.uid in replaced or is_repeated or not (is_finite and job.status.ever_ran):
+            continue
+        if stale := sorted(entries_of(job) & repeated):
+            restart = quoted("restart", Name(job.ref), "" if job.spec.tasks is None else "--all")
+            yield JobWarning.of(
+                job, f"will not run again for the new results of {stale[0].entry}; to rerun it, run {restart}"
+            )
+
+
+def _requeued_gangs(change: BundleChange) -> Iterator[JobWarning]:
+    """A gang that needs new instances is queued anew. After any other change, it loses only its nomination."""
+    updated, removed = {job.uid for job, _ in change.updated}, {job.uid for job in change.removed}
+    for job in change.jobs.values():
+        if job.spec.gang_size is None or job.status.queue is None or job.uid in removed:
+            continue
+        if job.uid in updated or (job.spec.gang_size > 1 and job.status.queue.nomination is not None):
+            yield JobWarning.of(job, LOSES_PLACE)
+
+
+def stop_warnings(before: Job, after: Job) -> Iterator[JobWarning]:
+    """Warn if stopping or restarting a queued job costs it its place. A gang that is only stopped keeps its age."""
+    queue, is_stopped = before.status.queue, before.spec.active and not after.spec.active
+    if queue is None:
+        return
+    is_new_gang = before.spec.gang_size is not None and before.spec.restarted_at != after.spec.restarted_at
+    if is_new_gang or (is_stopped and (before.spec.gang_size is None or queue.nomination is not None)):
+        yield JobWarning.of(before, LOSES_PLACE)
