@@ -130,6 +130,7 @@ def build(services: Services) -> Starlette:
     )
     app.state.hub = hub
     app.state.threads = threads
+    app.state.services = services
     app.add_middleware(
         AuthMiddleware, services=services, threads=threads, metrics=metrics, refused_requests=refused_requests
     )

@@ -12,7 +12,7 @@ from typing import Literal, cast
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.memo import Memo
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.services import Caller
+from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.resources.selectors import Selector, SelectorError, parse, parse_fields
 
 Validation = Literal["Strict", "Warn", "Ignore"]
@@ -34,6 +34,7 @@ class WriteOptions:
     """None for the server's internal writes. Routes get their options from `endpoints.write_options`."""
     undo_timeout_seconds: float | None = None
     """If set, the server rolls the batch back unless it becomes ready within this timeout."""
+    find_crowded: CrowdedFinder = lambda _tx, _change: frozenset()
     memo: Memo = field(default_factory=Memo, compare=False)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.fleet.status_index import StatusIndex
+from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import Explanation as Explanation  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.preview import Preview as Preview  # noqa: PLC0414 (exported)
@@ -84,6 +85,8 @@ Allocations that the changed bundles would release are removed first.
 """
 Planner = Callable[[Tx, Bundle, bool, PlannedFleet], Sequence[Preview]]
 """Takes (transaction, bundle, whether to trace, fleet copy), and returns a placement preview for each job."""
+CrowdedFinder = Callable[[Tx, BundleChange], frozenset[str]]
+"""Returns the names of the jobs whose update cannot overlap or hand over, because no other node fits."""
 ServicePlanner = Callable[[Tx, NodeService, PlannedFleet], Sequence[Preview]]
 """Returns a preview of a node service's job on each of its nodes."""
 Replayer = Callable[[Tx, int], Replay | None]
@@ -119,6 +122,7 @@ class Services:
     copy_fleet: Callable[[], FleetView] = FleetView
     scratch: Scratch = lambda _tx, _bundles, view: PlannedFleet(view)
     plan: Planner = lambda _tx, _bundle, _traced, _scratch: ()
+    find_crowded: CrowdedFinder = lambda _tx, _change: frozenset()
     criteria: Sequence[str] = ()
     """The criteria that pool rankings may use."""
     preview_reservation: ReservationPlanner = lambda _tx, _reservation, _scratch: {}

@@ -36,6 +36,7 @@ from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.overlap_preview import find_crowded
 from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.planning.reservation_preview import preview_reservation
@@ -320,6 +321,7 @@ class Server:
             copy_fleet=self._manager.fleet.copy_view,
             scratch=lambda tx, bundles, view: fleet_after(tx, bundles, self._manager.fleet, view),
             plan=lambda tx, bundle, traced, planned: preview(tx, bundle, self._manager.fleet, planned, traced=traced),
+            find_crowded=lambda tx, change: find_crowded(tx, change, self._manager.fleet),
             plan_service=lambda tx, service, planned: preview_service(tx, service, self._manager.fleet, planned),
             criteria=self._manager.fleet.scheduling.criteria,
             preview_reservation=lambda tx, reservation, planned: preview_reservation(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
@@ -12,7 +11,6 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.turn import Turn
-from rmctl.controllers.workloads.expansion import needs_new_instance
 from rmctl.placement import Request, claim_for
 from rmctl.placement.usage import demand_of
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -33,14 +31,6 @@ def outlook(reader: FleetReader, job: Job | None, spec: JobSpec) -> Outlook:
     counts = reader.task_counts(job.uid)
     failed = 0 if is_new(spec.retried_at, job.spec.retried_at) else counts.failed
     return Outlook(spec.tasks.size - counts.completed - failed, failed)
-
-
-def spec_warnings(reader: FleetReader, job: Job | None, spec: JobSpec) -> Iterator[str]:
-    """Yield a warning if some tasks have run, or are running, with a spec that the change replaces."""
-    if job is not None and needs_new_instance(job.spec, spec) and not is_new(spec.rerun_at, job.spec.rerun_at):
-        counts = reader.task_counts(job.uid)
-        if started := counts.completed + counts.failed + counts.running:
-            yield f"would not repeat the {counted(started, 'task')} that it has started; only later ones would change"
 
 
 def claim_more_slots(

@@ -316,7 +316,7 @@ def requested_ref(request: Request) -> Ref:
 
 def write_options(request: Request) -> WriteOptions:
     options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
-    return replace(options, caller=messages.caller(request))
+    return replace(options, caller=messages.caller(request), find_crowded=request.app.state.services.find_crowded)
 
 
 def included_objects(request: Request) -> tables.Include:
