@@ -19,6 +19,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import nodes
 from rmctl.store.db.transaction import Tx
+from tests.simulation import surplus_laws
 from tests.simulation.machine import CONFIG_FILE, lacks_image_or_secret
 
 if TYPE_CHECKING:
@@ -86,6 +87,8 @@ class DisruptionLaws:
             self._left_service.append((job, was))
         if now is not None:
             self._unprotected.add(now)
+        if before is not None and job.deleting and not before.deleting:
+            surplus_laws.check_deletion(self._world, job)
         self._follow_run(before, job)
 
     # Permits
@@ -252,6 +255,7 @@ class DisruptionLaws:
         """
         jobs = self._world.watcher.jobs.values()
         now = self._world.scheduler.now
+        yield from surplus_laws.leftovers(self._world)
         for job in jobs:
             permit, deferred = job.status.disruption, job.status.deferred
             if permit is not None and not (job.status.phase == "pending" and permit.deadline > now):

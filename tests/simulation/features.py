@@ -317,3 +317,29 @@ def lost_node(mix: Mix) -> None:
     link.cut()
     mix.world.disturb()
     mix.later(link.restore, seconds=mix.world.lost_seconds + 8)
+
+
+# Actions that occur only in the profiles that name them in `emphasis`
+
+
+@register(ACTIONS, 0, requires=("count",))
+def scale_and_update(mix: Mix) -> None:
+    """Change the count and the version in one write."""
+    mix.web["count"] = mix.pick(*{1, 2, 3} - {mix.web["count"]})
+    mix.pick(good_update, good_update, bad_update)(mix)
+
+
+@register(ACTIONS, 0, requires=("count",))
+def scale_and_resize(mix: Mix) -> None:
+    """Replace all jobs of the entry with one that needs a whole node."""
+    mix.web["count"] = 1
+    mix.web["requirements"]["requiredCapacity"] = mix.world.profile.capacity_milli / 1000
+    mix.apply()
+
+
+@register(ACTIONS, 0, requires=("backup",))
+def toggle_backup(mix: Mix) -> None:
+    """Remove or add the backup replica, and change the version in the same write."""
+    if mix.bundle.pop("resiliencePolicy", None) is None:
+        mix.bundle["resiliencePolicy"] = {}
+    mix.pick(good_update, bad_update)(mix)

@@ -73,7 +73,8 @@ class Mix:
             self.apply_service()
         self.await_startup()
         possible = [action for action in self.features.ACTIONS if action.fits(self.traits)]
-        for action in world.random.choices(possible, [action.weight for action in possible], k=world.profile.changes):
+        weights = [world.profile.emphasis.get(action.name, action.weight) for action in possible]
+        for action in world.random.choices(possible, weights, k=world.profile.changes):
             self._use(action)
             world.scheduler.sleep(self.pick(*world.profile.pauses))
 

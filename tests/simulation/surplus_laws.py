@@ -1,0 +1,78 @@
+"""Invariants of the jobs that a change removes from an entry. `disruption_laws` limits the jobs that it updates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import job_display_name
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+
+def is_surplus(bundle: Bundle, job: Job) -> bool:
+    has_entry = any(job.spec.job_name in entry.members for entry in bundle.spec.jobs)
+    return not has_entry or job.spec.index >= bundle.spec.replica_count
+
+
+def check_deletion(world: World, job: Job) -> None:
+    """A ready job is deleted only if the remaining jobs are all updated, and its entry keeps as many ready jobs.
+
+    If a job is waiting for capacity, the entry may instead fall short by `maxUnavailable`, as in an update.
+    """
+    bundle = world.watcher.owners.get(job.owner or "")
+    if not isinstance(bundle, Bundle) or bundle.deleting or bundle.spec.update.strategy == "allAtOnce":
+        return
+    if not _is_ready(job) or not _is_service(job):
+        return
+    siblings = [other for other in world.watcher.jobs.values() if other.owner == job.owner and not other.deleting]
+    entry = [other for other in siblings if other.spec.entry == job.spec.entry]
+    remaining = [other for other in entry if not is_surplus(bundle, other) and _is_service(other)]
+    ready = [other.name for other in entry if _is_ready(other) and other.status.disruption is None]
+    is_making_room = any(map(_needs_capacity, siblings))
+    world.counts["deletions to make room" if is_making_room else "deletions of ready jobs"] += 1
+    if len(ready) < len(remaining) - (bundle.spec.update.max_unavailable if is_making_room else 0):
+        world.fail(f"{job.ref} is deleted, which leaves {ready} ready for {[other.name for other in remaining]}")
+    outdated = [other.name for other in remaining if other.status.run_fingerprint != run_fingerprint(other.spec)]
+    if outdated and not (is_making_room or bundle.status.rollout.promoted) and _is_updating(bundle, job):
+        world.fail(f"{job.ref} is deleted before {outdated} have passed")
+
+
+def leftovers(world: World) -> Iterator[str]:
+    """A surplus job remains only while its bundle says so, and has a rollout or an unready job to show for it."""
+    for job in world.watcher.jobs.values():
+        bundle = world.watcher.owners.get(job.owner or "")
+        if not isinstance(bundle, Bundle) or not is_surplus(bundle, job):
+            continue
+        remaining = (other for other in world.watcher.jobs.values() if other.owner == job.owner)
+        is_needed = bundle.status.rollout.is_active or any(
+            other.spec.entry == job.spec.entry and not is_surplus(bundle, other) and not _is_ready(other)
+            for other in remaining
+        )
+        if not is_needed or job_display_name(job.name) not in bundle.status.surplus:
+            yield f"{job.ref} is no longer in {bundle.ref}, but has not been deleted"
+
+
+def _is_updating(bundle: Bundle, job: Job) -> bool:
+    """Whether the deletion belongs to a change of the bundle. `rmctl restart JOB` outdates a job without a rollout."""
+    return bundle.status.observed_generation != bundle.generation or job.spec.entry in bundle.status.rollout.groups
+
+
+def _is_service(job: Job) -> bool:
+    is_finite = job.spec.runs_to_completion or job.spec.schedule is not None or job.status.phase == "completed"
+    return job.spec.active and not is_finite
+
+
+def _is_ready(job: Job) -> bool:
+    ready = conditions.find(job.status.conditions, "Ready")
+    return job.status.phase == "running" and (job.status.kept or (ready is not None and ready.status == "True"))
+
+
+def _needs_capacity(job: Job) -> bool:
+    ready, deferred = conditions.find(job.status.conditions, "Ready"), job.status.deferred
+    return any(state is not None and state.reason in ("NoFit", "Queued") for state in (ready, deferred))
