@@ -108,6 +108,8 @@ class Profile:
     """Whether an alert reports problems."""
     mixed: bool = False
     """Whether the workload is drawn from features.py instead of `operations`."""
+    emphasis: Mapping[str, float] = field(default_factory=dict)
+    """Weights that replace those of the actions in features.py, by name."""
     batch: bool = False
     """Whether a `mixed` workload also has the batch features of batch_features.py."""
     compose: bool = False
@@ -299,6 +301,13 @@ PROFILES = {
             "mixed",
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
             settle_seconds=150.0,
+            **MIXED,
+        ),
+        Profile(
+            "scaling",
+            Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4),
+            settle_seconds=150.0,
+            emphasis={"scale_and_update": 25, "scale_and_resize": 5, "toggle_backup": 25, "scale": 10},
             **MIXED,
         ),
         Profile(
