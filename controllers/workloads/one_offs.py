@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from rmctl.controllers.workloads.expansion import RUN_KEEP_MIB, ExpectedJob, KeptJob, needs_new_instance
-from rmctl.resources.instants import latest
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 
@@ -56,6 +56,12 @@ def _has_started(job: Job) -> bool:
 
 def _is_rerun_requested(bundle: Bundle, job: Job) -> bool:
     """Return True after `rmctl restart`, or after `rmctl restart --failed` if the job has failed."""
-    spec = job.spec
-    is_retried = job.status.verdict is not None and latest((spec.retried_at, bundle.spec.retried_at)) != spec.retried_at
-    return is_retried or latest((spec.restarted_at, bundle.spec.restarted_at)) != spec.restarted_at
+    is_retried = job.status.verdict is not None and _is_later(bundle.spec.retried_at, job.spec.retried_at)
+    return is_retried or _is_later(bundle.spec.restarted_at, job.spec.restarted_at)
+
+
+def _is_later(requested_at: float | None, received_at: float | None) -> bool:
+    """Compare at the precision with which the bundle writes times into its jobs."""
+    if requested_at is None or received_at is None:
+        return requested_at is not None
+    return requested_at > received_at and rfc3339(requested_at) != rfc3339(received_at)

@@ -277,7 +277,7 @@ def test_a_restart_runs_the_edited_command(fleet: ArrayFleet, code: int, request
     entry = submit(fleet)
     fleet.exit(RUN, code)
     patch(fleet, "bundle/w", jobs=[entry | V2])
-    patch(fleet, "bundle/w", **{request_field: rfc3339(fleet.clock.time)})
+    patch(fleet, "bundle/w", **{request_field: "1970-01-01T00:16:50.000400Z"})
     assert [start.spec.env for start in fleet.agents["n1"].starts] == [{}, {"V": "2"}][:runs]
     if runs == 2:
         fleet.exit(RUN, 1)
