@@ -317,7 +317,8 @@ def requested_ref(request: Request) -> Ref:
 
 def write_options(request: Request) -> WriteOptions:
     options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
-    return replace(options, caller=messages.caller(request), pending_blobs=_pending_blobs(request))
+    caller, find_crowded = messages.caller(request), request.app.state.services.find_crowded
+    return replace(options, caller=caller, pending_blobs=_pending_blobs(request), find_crowded=find_crowded)
 
 
 def _pending_blobs(request: Request) -> tuple[str, ...]:
