@@ -22,6 +22,7 @@ class JobSummary(NamedTuple):
     history_generation: int
     run_fingerprint: str
     image_digest: str | None
+    restarted_at: float | None
     node: str | None
     zone: str | None
     address: str | None
