@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
+from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
@@ -17,8 +18,6 @@ from rmctl.store.specs import generations, undo_guards
 from rmctl.store.specs.undo_guards import Guard, Member
 
 MAX_TIMEOUT_SECONDS = 366 * 86_400
-ONE_SHOT_FIELDS = ("restartedAt", "retriedAt", "rerunAt")
-"""Spec fields that request a one-time action. An undo does not revert them."""
 
 
 def undone_fields(spec: Document) -> Document:

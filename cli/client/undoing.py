@@ -84,6 +84,17 @@ def undone_lines(items: Sequence[Item]) -> Iterator[str]:
         yield from interrupted_lines(item)
 
 
+def planned_undo_lines(items: Sequence[Item]) -> Iterator[str]:
+    for item in items:
+        restart = "cancel the restart and " if item.get("undoesRestart") else ""
+        yield safe(f"{item_name(item)} would {restart}revert to {_restored_spec(item)}")
+
+
+def _restored_spec(item: Item) -> str:
+    kept = f" except for {', '.join(item['kept'])}" if item.get("kept") else ""
+    return f"the spec of generation {item.get('repeats')}{kept}"
+
+
 def _outcome(item: Item) -> str:
     source_generation, generation = item.get("repeats"), item.get("generation")
     if item.get("outcome") == "unchanged":
@@ -91,7 +102,8 @@ def _outcome(item: Item) -> str:
     if source_generation == generation:
         return "retained: its deletion was cancelled"
     verb = "restored" if item.get("outcome") == "created" else "undone"
-    return f"{verb}: reverted to the spec of generation {source_generation}, now at generation {generation}"
+    restart = "cancelled the restart and " if item.get("undoesRestart") else ""
+    return f"{verb}: {restart}reverted to {_restored_spec(item)}, now at generation {generation}"
 
 
 def item_name(item: Item) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
@@ -29,8 +30,10 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.records.origin import Revision
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
+from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
@@ -53,6 +56,10 @@ class FleetReader(Reader):
         """Return the job's migrations, oldest first."""
         migrations = self.by_label(Migration, JOB_UID_LABEL, job.uid, job.project)
         return sorted(migrations, key=lambda migration: (migration.created_at, migration.name))
+
+    def revisions(self, resource: Resource[Any, Any], since: int) -> Sequence[Revision]:
+        """Return a resource's specs from generation `since` to the current one."""
+        return generations.since(self._tx, resource, since)
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
         """Return the image digests recorded for a resource's generations: generation `preferred`, then newest first."""

@@ -22,6 +22,7 @@ from rmctl.controllers.workloads.expansion import (
 )
 from rmctl.controllers.workloads.image_pins import pin_service, with_digest
 from rmctl.controllers.workloads.rollout import Member, Version, next_batch
+from rmctl.controllers.workloads.rollout_cause import cause_of
 from rmctl.controllers.workloads.rollout_inputs import (
     RolloutOrigin,
     describe_halt,
@@ -33,11 +34,12 @@ from rmctl.controllers.workloads.rollout_inputs import (
 )
 from rmctl.controllers.workloads.service_jobs import document_on, expand_service, is_present, selects, template_name
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
+from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_restart_time
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import latest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
@@ -134,17 +136,24 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     """Create, update and delete jobs for the next batch. Each job's version is read from its label."""
     version = version_of(expected)
     nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
-    members = [_member(service, name, node, view.jobs.get(name), version) for name, node in nodes.items()]
+    rewound = rewound_jobs(view.change.trail, ((job, expected.spec) for job in view.jobs.values()))
+    jobs = {**view.jobs, **rewound}
+    members = [
+        _member(service, name, node, view.jobs.get(name), version, is_rewound=name in rewound)
+        for name, node in nodes.items()
+    ]
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
     policy = policy_of(
         service, view.change, ((spec, expected.spec.model_copy(update={"node": spec.node})) for spec in outdated)
     )
     batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
-    images = pin_service(service, expected.spec, view.jobs.values(), view.change.restorable)
+    images = pin_service(service, expected.spec, jobs.values(), view.change)
+    cause = cause_of(service, view.change.trail, view.jobs.values(), batch.progress)
+    progress = batch.progress.model_copy(update={"cause": cause})
     halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
     status = service.status.model_copy(
         update={
-            "rollout": ServiceRollout.of(batch.progress, updating=awaited, failed="" if halt is None else halt.message),
+            "rollout": ServiceRollout.of(progress, updating=awaited, failed="" if halt is None else halt.message),
             "updated": sum(member.state == "ready" for member in members),
             "images": images,
             "needs": _needs(service, expected),
@@ -155,7 +164,7 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
     leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
-    applied = (_job_on(service, nodes[name], expected, version, images) for name in written)
+    applied = (_job_on(service, nodes[name], jobs.get(name), expected, version, images) for name in written)
     children: tuple[Apply | Delete, ...] = (*applied, *leaving)
     return Decision(
         status,
@@ -166,11 +175,12 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     )
 
 
-def _member(service: NodeService, name: str, node: Node, job: Job | None, version: str) -> Member:
+def _member(service: NodeService, name: str, node: Node, job: Job | None, version: str, *, is_rewound: bool) -> Member:
     if job is None or job.deleting:
         member = Member(name, node.name, service.name, "missing")
     else:
-        member = member_of(job, node.name, service.name, outdated=job.labels.get(VERSION_LABEL) != version)
+        outdated = is_rewound or job.labels.get(VERSION_LABEL) != version
+        member = member_of(job, node.name, service.name, outdated=outdated)
     return replace(member, exempt=True) if node.status.phase == "lost" else member
 
 
@@ -184,10 +194,15 @@ def _progress(service: NodeService) -> RolloutProgress:
     return RolloutProgress(target=stored.target, awaited=awaited, halt=halt)
 
 
-def _job_on(service: NodeService, node: Node, expected: ExpectedJob, version: str, images: Sequence[ImagePin]) -> Apply:
+def _job_on(
+    service: NodeService, node: Node, job: Job | None, expected: ExpectedJob, version: str, images: Sequence[ImagePin]
+) -> Apply:
+    """Build a node's job. As in a bundle, the later of the service's and the job's own restart wins."""
+    restarted_at = latest((service.spec.restarted_at, None if job is None else job.spec.restarted_at))
+    document = with_restart_time(document_on(expected, node.name, node.spec.pool, service.generation), restarted_at)
     return Apply(
         Ref("job", job_name_on(service.name, node.name), PROJECT),
-        with_digest(document_on(expected, node.name, node.spec.pool, service.generation), images),
+        with_digest(document, images),
         labels={**expected.labels, BUNDLE_LABEL: service.name, JOB_LABEL: node.name, VERSION_LABEL: version},
         finalizers=(INSTANCE_FINALIZER,),
     )
@@ -270,7 +285,7 @@ def _stalled(service: NodeService, status: NodeServiceStatus, problem: str, held
     if problem:
         return condition("Stalled", True, "InvalidSpec", fix_and_restart(problem, str(service.ref)))
     if status.rollout.failed:
-        message = describe_halt(status.rollout.failed, service, has_held_jobs=held > 0)
+        message = describe_halt(status.rollout.failed, service, status.rollout.cause, has_held_jobs=held > 0)
         return condition("Stalled", True, "RolloutFailed", message)
     return None
 

@@ -12,6 +12,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
+from rmctl.controllers.workloads.rollout_inputs import describe_halt
 from rmctl.controllers.workloads.template_progress import stage_of
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -64,7 +65,7 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
     for user in unfinished:
         if stage_of(user, template) == "halted" and user.status.rollout.halt is not None:
             problem = f"the rollout of {user.ref} has halted: {user.status.rollout.halt.message}"
-            advice = f"{problem}. Apply a fix, or roll back with `rmctl undo {template.ref}`"
+            advice = describe_halt(problem, user, user.status.rollout.cause, has_held_jobs=False)
             return condition("Ready", False, "RollingOut", problem), condition("Stalled", True, "RolloutFailed", advice)
     more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
     pause = f"; paused after the canary: run `rmctl promote {paused[0]}` to continue" if paused else ""

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.workloads.expansion import ExpectedJob, run_fingerprint
+from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
+from rmctl.controllers.workloads.undone_restart import restored_pins
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
@@ -31,9 +33,10 @@ def pin_bundle(
     expected: Sequence[ExpectedJob],
     documents: Mapping[str, Document],
     jobs: Mapping[str, Job],
-    restorable: Sequence[ImagePin],
+    origin: RolloutOrigin,
 ) -> tuple[tuple[ImagePin, ...], dict[str, Document]]:
     """Return the bundle's pins, and the desired job documents with their digests added."""
+    stored = (*restored_pins(origin.trail), *bundle.status.images)
     entries: dict[str, dict[str, Slot]] = {}
     for expected_job in expected:
         if _has_mutable_tag(expected_job.spec):
@@ -45,7 +48,7 @@ def pin_bundle(
         slots = list(slots_by_name.values())
         sole = slots[0].job if len(slots) == 1 else None
         restarted_at = latest((bundle.spec.restarted_at, None if sole is None else sole.spec.restarted_at))
-        pin = _pin(entry, slots[0].desired, slots, restarted_at, bundle.status.images, restorable)
+        pin = _pin(entry, slots[0].desired, slots, restarted_at, stored, origin.restorable)
         pins.append(pin)
         # A single job keeps the digest in its status, not its spec, so `rmctl restart JOB` resolves the tag again.
         if len(slots) > 1 or _reported_digest(slots[0], restarted_at) is None:
@@ -54,13 +57,14 @@ def pin_bundle(
 
 
 def pin_service(
-    service: NodeService, desired: JobSpec, jobs: Iterable[Job], restorable: Sequence[ImagePin]
+    service: NodeService, desired: JobSpec, jobs: Iterable[Job], origin: RolloutOrigin
 ) -> tuple[ImagePin, ...]:
     """Return the node service's pin, or an empty tuple if it needs none."""
     if not _has_mutable_tag(desired):
         return ()
     slots = (Slot(desired, job) for job in jobs)
-    return (_pin(service.name, desired, slots, service.spec.restarted_at, service.status.images, restorable),)
+    stored = (*restored_pins(origin.trail), *service.status.images)
+    return (_pin(service.name, desired, slots, service.spec.restarted_at, stored, origin.restorable),)
 
 
 def with_digest(document: Document, pins: Sequence[ImagePin]) -> Document:
@@ -125,7 +129,7 @@ def _reported_digest(slot: Slot, restarted_at: float | None) -> tuple[float, str
 
 
 def _version(spec: JobSpec) -> str:
-    """Return the run fingerprint, ignoring a service's node and the restart time, which an undo does not restore."""
+    """Return the run fingerprint, ignoring a service's node and the restart time."""
     if spec.restarted_at is not None or spec.node_service:
         spec = spec.model_copy(update={"restarted_at": None, "node": None if spec.node_service else spec.node})
     return run_fingerprint(spec)[:16]

@@ -8,14 +8,16 @@ from dataclasses import dataclass
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.controllers.workloads.rollout import Batch, Failure, Member, Policy, State
+from rmctl.controllers.workloads.rollout_cause import Trail, undo_targets
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProgress
+from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
@@ -135,12 +137,25 @@ def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> 
     return f"{member.label} {member.detail}"
 
 
-def describe_halt(problem: str, owner: Bundle | NodeService, *, has_held_jobs: bool) -> str:
-    """Return the message for the `Stalled` condition."""
-    undo = f"roll back with `rmctl undo {owner.ref}`"
-    if not has_held_jobs:
-        return f"{problem}. Apply a fix, or {undo}"
-    return f"{problem}. Apply a fix, {undo}, or continue anyway with `rmctl promote {owner.ref}`"
+def describe_halt(
+    problem: str, owner: Bundle | NodeService, cause: RolloutCause | None = None, *, has_held_jobs: bool
+) -> str:
+    """Return the message for the `Stalled` condition. It suggests an undo only if that reverses the cause."""
+    options = ["Apply a fix"]
+    if cause is not None and (targets := undo_targets(cause, owner)):
+        undo = quoted("undo", *targets)
+        if cause.changes and all(change.only_secrets for change in cause.changes):
+            options = ["Only a secret has changed, and undo does not revert secret values: apply a working value"]
+        elif cause.changes:
+            options.append(f"roll back with {undo}")
+        elif any(pin.digest for pin in cause.last_good.images):
+            options.append(f"undo the restart and return to the previous image with {undo}")
+        elif has_held_jobs:
+            options.append(f"cancel the rest of the restart with {undo}")
+    if has_held_jobs:
+        options.append(f"continue anyway with {quoted('promote', owner.ref)}")
+    *others, last = options
+    return f"{problem}. {', '.join([*others, f'or {last}' if others else last])}"
 
 
 def rollout_events(before: RolloutProgress, after: RolloutProgress) -> tuple[Event, ...]:
@@ -161,6 +176,8 @@ class RolloutOrigin:
     """True if the latest write to the owner or its templates was an undo. An undo skips the canary pause."""
     restorable: tuple[ImagePin, ...] = ()
     """For an undo, the image digests of earlier versions, best match first."""
+    trail: Trail | None = None
+    """The specs written since the last good version. None unless a rollout is in progress or may begin."""
 
     def undone_on_failure(self, on_failure: str) -> bool:
         """Return True if a failed rollout would be undone automatically. If so, `minReadySeconds` defaults to 30."""

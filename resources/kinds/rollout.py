@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field
 
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text
+from rmctl.resources.records.image_pin import ImagePin
 
 GUARDED_MIN_READY_SECONDS = 30.0
 """The default `minReadySeconds` for a change that is rolled back on failure."""
@@ -73,11 +74,61 @@ class AwaitedJob(Frozen):
     """When the job's ready timeout started. Unset while the job is waiting for a permit or for its turn."""
 
 
+class LastGood(Frozen):
+    """The version that was running before a rollout began. Further changes during the rollout do not affect it."""
+
+    generation: Int
+    """The generation of the bundle or node service."""
+    templates: dict[Text, Int] = Field(default_factory=dict)
+    """The generation of each of its templates, by name."""
+    images: tuple[ImagePin, ...] = ()
+    """The image digest of each entry."""
+
+
+class SpecChange(Frozen):
+    """A change to a bundle, node service or template that is part of a rollout's cause."""
+
+    kind: str
+    """The kind of the changed resource."""
+    name: str
+    """The name of the changed resource."""
+    generations: tuple[Int, ...] = ()
+    """The generations that made the change. Empty if the resource was deleted."""
+    restores: Int | None = None
+    """The generation whose values an undo restores. Unset if the history does not contain it."""
+    fields: tuple[str, ...] = ()
+    """The fields that an undo reverts, such as `jobs[web].image`."""
+    only_secrets: bool = False
+    """Whether only the revisions of secrets have changed. An undo does not revert secret values."""
+
+
+class Restart(Frozen):
+    """A `rmctl restart` that is part of a rollout's cause."""
+
+    generations: tuple[Int, ...]
+    """The generations that requested a restart."""
+    restores: Instant | None = None
+    """The `restartedAt` of the last good version."""
+
+
+class RolloutCause(Frozen):
+    """What has changed since the last good version, and would be reversed by `rmctl undo`."""
+
+    last_good: LastGood
+    """The version that an undo returns to."""
+    changes: tuple[SpecChange, ...] = ()
+    """The changed specs. In a halt, changes that were made separately to other entries are left out."""
+    restart: Restart | None = None
+    """Set if the resource has been restarted. An undo returns to the image digests in `lastGood`."""
+
+
 class RolloutProgress(Frozen):
     """The progress of the latest change."""
 
     target: str = ""
     """A digest of the version that is being rolled out."""
+    cause: RolloutCause | None = None
+    """What began the rollout. Unset if none is in progress, or if no earlier version is known to have worked."""
     since: Instant | None = None
     """The earliest `since` of the awaited jobs."""
     suspended: Suspension | None = None

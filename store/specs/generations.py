@@ -14,7 +14,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.image_pin import ImagePin
-from rmctl.resources.records.origin import Origin
+from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import Resource
 from rmctl.store.db.statements import prepared
@@ -86,6 +86,11 @@ _trim = prepared(
     single_row=False,
 )
 _of_uid = prepared(select(table).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc()))
+_since = prepared(
+    select(table.c.generation, table.c.spec, table.c.at, table.c.repeats, table.c.ready_at)
+    .where(table.c.uid == bindparam("u"), table.c.generation >= bindparam("g"))
+    .order_by(table.c.generation)
+)
 _later = table.alias()
 _repeated = exists().where(
     table.c.uid == bindparam("u"),
@@ -220,6 +225,24 @@ def _row(resource: AnyResource) -> dict[str, Any]:
 def of(tx: Tx, uid: str) -> tuple[Generation, ...]:
     """Return a resource's recorded generations, newest first."""
     return tuple(_read(tx.execute(_of_uid, {"u": uid})))
+
+
+def since(tx: Tx, resource: AnyResource, number: int) -> tuple[Revision, ...]:
+    """Return the retained specs from generation `number` onwards, oldest first. The last is always the current one."""
+    current = Revision(resource.generation, resource.document, was_ready=ready_since(resource) is not None)
+    rows = tx.execute(_since, {"u": resource.uid, "g": number})
+    recorded = {
+        row.generation: Revision(
+            row.generation,
+            current.document if row.generation == current.number else json.loads(row.spec),
+            row.at,
+            row.repeats is not None,
+            row.ready_at is not None or (row.generation == current.number and current.was_ready),
+        )
+        for row in rows
+    }
+    recorded.setdefault(current.number, current)
+    return tuple(recorded.values())
 
 
 def list_undone(tx: Tx, resource: AnyResource) -> tuple[Generation, ...]:

@@ -48,3 +48,20 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         )
         command = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.spec.command}").out
         assert json.loads(command) == ["sleep", "1000"]
+
+
+def test_undo_plans_and_waits_for_the_template_that_halted_a_bundle() -> None:
+    template = "apiVersion: rmctl/v1\nkind: template\nmetadata: {name: main}\nspec: {command: [sleep, '1000']}\n"
+    bundle = "apiVersion: rmctl/v1\nkind: bundle\nmetadata: {name: site}\n"
+    bundle += "spec: {update: {minReadySeconds: 0.5}, jobs: [{jobName: main, count: 2}]}\n"
+    with a_fleet() as fleet:
+        fleet.server()
+        fleet.agent("box", "--capacity", "4")
+        assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=f"{template}---\n{bundle}").code == 0
+        failed = fleet.rmctl("apply", "-f", "-", "--wait", stdin=template.replace("sleep", "'false'"))
+        assert (failed.code, "roll back with `rmctl undo template/main`" in failed.err) == (8, True)
+
+        planned = fleet.rmctl("undo", "bundle/site", "--dry-run")
+        assert planned.out.endswith("template/main would revert to the spec of generation 1\n")
+        undone = fleet.rmctl("undo", "bundle/site", "--wait")
+        assert (undone.code, undone.out.partition(":")[0]) == (0, "template/main undone"), undone.err

@@ -10,16 +10,31 @@ from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.bundle.view import BundleView, Domain, Peers
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.controllers.workloads.rollout_cause import Owner, read_trail
+from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
+from rmctl.resources.records.origin import Revision
 from tests.support.builders import a_bundle
 
 NOW = 1_000_000.0
 CEILING = "RestartCeiling: exit 1; reached its restart limit of 6 per hour (13:46:40Z)"
+
+
+class SpecHistory:
+    """Remembers the specs that an owner was reconciled with, as the store would."""
+
+    def __init__(self) -> None:
+        self._revisions: dict[int, Revision] = {}
+
+    def origin(self, owner: Owner) -> RolloutOrigin:
+        self._revisions[owner.generation] = Revision(owner.generation, owner.document)
+        trail = read_trail(owner, (), lambda _, first: [old for n, old in self._revisions.items() if n >= first])
+        return RolloutOrigin(trail=trail)
 
 
 @dataclass
@@ -32,6 +47,7 @@ class BundleStage:
     domains: dict[str, Domain] = field(default_factory=dict)
     neighbours: Peers = field(default_factory=Peers)
     now: float = NOW
+    specs: SpecHistory = field(default_factory=SpecHistory)
 
     @classmethod
     def of(cls, *entries: dict[str, Any], **fields: Any) -> BundleStage:
@@ -47,7 +63,7 @@ class BundleStage:
 
     def decide(self) -> Decision:
         jobs = tuple(summarized(self.jobs[name]) for name in sorted(self.jobs))
-        view = BundleView(jobs, self.templates, self.domains, self.neighbours)
+        view = BundleView(jobs, self.templates, self.domains, self.neighbours, change=self.specs.origin(self.bundle))
         return BundleController().decide(self.bundle, view, Facts(now=self.now))
 
     def run(self) -> Decision:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -14,6 +14,13 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
+from rmctl.api.http.operations.undo_cause import (
+    Reversal,
+    find_current_cause,
+    find_reversals,
+    show_restarts,
+    with_undone_restart,
+)
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
@@ -26,12 +33,18 @@ from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import warn_of_empty_volumes
 from rmctl.api.http.roles import action_paths
-from rmctl.api.http.services import Caller
-from rmctl.api.http.undo_guarding import ONE_SHOT_FIELDS, undone_fields
+from rmctl.api.http.services import Caller, Services
+from rmctl.api.http.undo_guarding import undone_fields
 from rmctl.controllers.workloads.expansion import template_names
+from rmctl.controllers.workloads.rollout_cause import WAITING_ITS_TURN
+from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS, changed_fields, reverted
+from rmctl.controllers.workloads.undone_restart import with_restart_time
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.rollout import Restart
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, job_key
@@ -46,20 +59,20 @@ from rmctl.store.specs.generations import Deleted, Generation
 GENERATION_KEYS = ("to", "from")
 MAX_RESOURCES = 5000
 
-WAITING_ITS_TURN = ("WaitingForJob", "WaitingForReservation", "Queued")
-"""The Ready reasons of a resource that is not ready, although nothing is wrong with it."""
-
 
 @dataclass(frozen=True)
 class UndoRequest:
-    """A request to revert one resource, by default to the most recent different spec that became ready.
+    """A request to revert one resource.
 
+    Without `to`, it reverses the cause of the current rollout, or else restores the latest other spec that was ready.
     `expected_generation` is an optional precondition: the generation that the caller expects to be current.
     """
 
     ref: Ref
     to: int | None = None
     expected_generation: int | None = None
+    automatic: bool = False
+    """True for `onFailure: undo`, which never reverts a template."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +83,17 @@ class UndoStep:
     live: AnyResource | None
     deleted: Deleted | None
     target: Generation
+    fields: tuple[str, ...] | None = None
+    """The only fields to revert, or None for the whole spec."""
+    restart: Restart | None = None
+    """The unfinished restart to undo."""
+
+    @property
+    def document(self) -> Document:
+        """The spec to write."""
+        if self.live is None or self.fields is None:
+            return self.target.document
+        return reverted(self.live.document, self.target.document, self.fields)
 
 
 class UndoRoutes(RouteGroup):
@@ -88,23 +112,7 @@ class UndoRoutes(RouteGroup):
         options = write_options(request)
         dry_run = dry_run or options.dry_run
         caller = messages.caller(request)
-        projects.check_refs(caller, (undo_request.ref for undo_request in undo_requests))
-
-        def undo(tx: Tx) -> tuple[Document, tuple[str, ...]]:
-            fleet = copy_fleet(tx, self._services) if dry_run else None
-            reverted = undo_all(tx, undo_requests, options, caller, self._services.criteria, planned=dry_run)
-            results = [written for _, written in reverted]
-            if fleet is not None:
-                document = plan_document(results, preview_admission(tx, self._services, fleet, results, caller))
-            else:
-                document = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
-            for (step, written), item in zip(reverted, document["items"], strict=True):
-                item.update(_generations(step, written))
-            item_warnings = [
-                batch.prefix_warning(written.resource.ref, text) for written in results for text in written.warnings
-            ]
-            return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
-
+        undo = partial(run_undo, self._services, undo_requests, options, caller, dry_run=dry_run)
         # A small request can result in a large write, so the request size cannot decide whether to rehearse.
         rehearse = len(undo_requests) > 1 or hooks_of(undo_requests[0].ref.kind).always_rehearsed
         result, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
@@ -119,12 +127,38 @@ class UndoRoutes(RouteGroup):
         return messages.json_response(await self._threads.read(lambda tx: history_document(tx, ref)))
 
 
+def run_undo(
+    services: Services, requests: Sequence[UndoRequest], options: WriteOptions, caller: Caller, tx: Tx, *, dry_run: bool
+) -> tuple[Document, tuple[str, ...]]:
+    """Undo the resources, and return the result, or the plan for a dry run, with its warnings.
+
+    Pass it to `Threads.write` with the same `dry_run`, which discards the writes. Raises the same errors as `undo_all`.
+    """
+    projects.check_refs(caller, (request.ref for request in requests))
+    fleet = copy_fleet(tx, services) if dry_run else None
+    steps = undo_all(tx, requests, options, caller, services.criteria, planned=dry_run)
+    results = [written for _, written in steps]
+    if fleet is not None:
+        document = plan_document(results, preview_admission(tx, services, fleet, results, caller))
+    else:
+        document = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
+    for (step, written), item in zip(steps, document["items"], strict=True):
+        item.update(_generations(step, written))
+        if step.restart is not None:
+            show_restarts(item)
+    warnings = [batch.prefix_warning(written.resource.ref, text) for written in results for text in written.warnings]
+    return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *warnings)
+
+
 def result_of(step: UndoStep, written: writes.WriteResult) -> Document:
     return batch.result_document(written) | _generations(step, written)
 
 
 def _generations(step: UndoStep, written: writes.WriteResult) -> Document:
-    return {"repeats": step.target.number, "generation": written.resource.generation}
+    document: Document = {"repeats": step.target.number, "generation": written.resource.generation}
+    if step.fields is not None and (kept := changed_fields(step.target.document, written.resource.document)):
+        document["kept"] = sorted(map(str, kept))
+    return document | ({"undoesRestart": True} if step.restart is not None else {})
 
 
 def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
@@ -169,16 +203,24 @@ def undo_all(
     planned: bool = False,
 ) -> list[tuple[UndoStep, writes.WriteResult]]:
     """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind."""
-    steps = batch.write_all((request.ref, partial(choose_generation, tx, request)) for request in requests)
-    specs = {step.ref: step.target.document for step in steps}
+    named = {request.ref for request in requests}
+    chosen = batch.write_all((request.ref, partial(_choose_steps, tx, request, named)) for request in requests)
+    own = {
+        step.ref: step
+        for request, part in zip(requests, chosen, strict=True)
+        for step in part
+        if step.ref == request.ref
+    }
+    steps = list({step.ref: own.get(step.ref, step) for part in chosen for step in part}.values())
+    specs = {step.ref: step.document for step in steps}
     request_size.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)
     written = batch.write_all((step.ref, partial(_revert, tx, step, options, caller, lookups)) for step in steps)
     return list(zip(steps, written, strict=True))
 
 
-def choose_generation(tx: Tx, request: UndoRequest) -> UndoStep:
-    """Choose the generation to revert to. Raises a problem if there is none."""
+def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[UndoStep]:
+    """Choose the resources to revert, and their generations. Raises a problem if there are none."""
     ref = request.ref
     _check_kind(ref)
     live = resources.find(tx, ref)
@@ -192,16 +234,33 @@ def choose_generation(tx: Tx, request: UndoRequest) -> UndoStep:
         raise conflict(ref, f"{state}, so it was not reverted", hint=f"rmctl history {ref}")
     history = generations.of(tx, subject.uid)
     if request.to is not None:
-        return UndoStep(
-            ref, live, deleted, _generation_by_number(ref, history, request.to, current if live is not None else None)
-        )
+        target = _generation_by_number(ref, history, request.to, current if live is not None else None)
+        return [UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target))]
     if live is None:
-        return UndoStep(ref, live, deleted, history[0])
+        return [UndoStep(ref, live, deleted, history[0])]
     if live.deletion_timestamp is not None:
         if not hooks_of(ref.kind).revivable:
             raise being_deleted(ref, live.deletion_timestamp)
-        return UndoStep(ref, live, None, _current_generation(tx, live, history))
-    return UndoStep(ref, live, None, _newest_ready(live, history))
+        return [UndoStep(ref, live, None, _current_generation(tx, live, history))]
+    reversals = find_reversals(tx, live, named, automatic=request.automatic)
+    if reversals is None:
+        return [UndoStep(ref, live, None, _newest_ready(live, history))]
+    return [_step_of(tx, reversal) for reversal in reversals]
+
+
+def _restart_after(tx: Tx, live: AnyResource | None, target: Generation) -> Restart | None:
+    """Return the restart that is being rolled out, if it was requested after the target generation."""
+    cause = find_current_cause(tx, live) if isinstance(live, Bundle | NodeService) else None
+    restart = None if cause is None else cause.restart
+    return restart if restart is not None and target.number < restart.generations[0] else None
+
+
+def _step_of(tx: Tx, reversal: Reversal) -> UndoStep:
+    live = resources.find(tx, reversal.ref)
+    if live is None or live.deleting:
+        return _choose_steps(tx, UndoRequest(reversal.ref), ())[0]
+    target = _generation_by_number(live.ref, generations.of(tx, live.uid), reversal.to, live.generation)
+    return UndoStep(live.ref, live, None, target, reversal.fields, reversal.restart)
 
 
 def _check_kind(ref: Ref) -> None:
@@ -260,7 +319,7 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
 
 def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, lookups: References) -> writes.WriteResult:
     """Write the earlier spec and restore its field ownership."""
-    document, secret_warnings = with_current_revisions(tx, step.ref.project, step.target.document)
+    document, secret_warnings = with_current_revisions(tx, step.ref.project, step.document)
     target, live = replace(step.target, document=document), step.live
     if live is None:
         assert step.deleted is not None
@@ -273,7 +332,14 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
             restored, "configured", warn_of_empty_volumes(tx, restored, lookups), spec_changed=False
         )
     else:
-        written = _replace(tx, live, target, options, lookups)
+        try:
+            written = _replace(tx, live, replace(step, target=target), options, lookups)
+        except Problem as problem:
+            if step.fields is None or problem.reason != "Invalid":
+                raise
+            return _revert(
+                tx, replace(step, fields=None), options, caller, lookups
+            )  # a kept field needs a reverted one
         written = written.with_warnings(warn_of_empty_volumes(tx, written.resource, lookups))
     resource = written.resource
     if written.outcome != "unchanged":
@@ -281,6 +347,8 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         audit.record_write(tx, caller, resource, written.outcome, repeats=target.number)
         message = f"generation {resource.generation} restores generation {target.number} ({printable(caller.name)})"
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
+    if step.restart is not None:
+        written = with_undone_restart(tx, written, lookups)
     return written.with_warnings(secret_warnings)
 
 
@@ -297,34 +365,35 @@ def _restore(
 
 
 def _replace(
-    tx: Tx, live: AnyResource, target: Generation, options: WriteOptions, lookups: References
+    tx: Tx, live: AnyResource, step: UndoStep, options: WriteOptions, lookups: References
 ) -> writes.WriteResult:
-    preserved = {key: live.document[key] for key in ONE_SHOT_FIELDS if key in live.document}
+    target = step.target
+    spec = undone_fields(target.document) | {key: live.document[key] for key in ONE_SHOT_FIELDS if key in live.document}
+    if step.restart is not None:
+        spec = with_restart_time(spec, step.restart.restores)
+    compared = ONE_SHOT_FIELDS if step.fields is None else (*ONE_SHOT_FIELDS, *spec, *live.document)
+    kept = {key for key in compared if spec.get(key) == live.document.get(key)}
     annotations = dict(live.annotations)
     applied = [
         owned_fields.get("annotations", {}).get(field_ownership.LAST_APPLIED) for owned_fields in target.owners.values()
     ]
     if field_ownership.LAST_APPLIED in annotations and any(applied):
         annotations[field_ownership.LAST_APPLIED] = next(filter(None, applied))
-    desired = {
-        "spec": {**undone_fields(target.document), **preserved},
-        "labels": dict(live.labels),
-        "annotations": annotations,
-    }
+    desired = {"spec": spec, "labels": dict(live.labels), "annotations": annotations}
     written = writes.roll_back(tx, live, desired, options, lookups)
     current_owners = managed_fields.everything(tx, live.uid)
     for manager in current_owners.keys() | target.owners.keys():
-        owned = _restored_ownership(current_owners.get(manager, {}), target.owners.get(manager, {}), annotations)
+        owned = _restored_ownership(current_owners.get(manager, {}), target.owners.get(manager, {}), annotations, kept)
         if owned != current_owners.get(manager):
             managed_fields.put(tx, live.uid, manager, owned)
-    warnings = tuple(_changed_templates(tx, live, target))
+    warnings = tuple(_changed_templates(tx, live, target)) if step.fields is None else ()
     return written.with_warnings(warnings)
 
 
-def _restored_ownership(current: Document, former: Document, annotations: Document) -> Document:
-    """Return a manager's fields after the undo: its former spec fields, and its current labels and annotations."""
-    preserved = {key: value for key, value in current.get("spec", {}).items() if key in ONE_SHOT_FIELDS}
-    spec = {**undone_fields(former.get("spec", {})), **preserved}
+def _restored_ownership(current: Document, former: Document, annotations: Document, kept: Collection[str]) -> Document:
+    """Return a manager's fields after the undo: its former spec fields, and its current metadata and `kept` fields."""
+    spec = {key: value for key, value in former.get("spec", {}).items() if key not in kept}
+    spec |= {key: value for key, value in current.get("spec", {}).items() if key in kept}
     metadata = {part: value for part, value in current.items() if part != "spec"}
     if field_ownership.LAST_APPLIED in metadata.get("annotations", {}):
         text = annotations[field_ownership.LAST_APPLIED]

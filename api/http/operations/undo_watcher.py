@@ -15,14 +15,16 @@ from functools import partial
 import structlog
 
 from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
+from rmctl.api.http.operations.undo_cause import describe_cause, list_halted
 from rmctl.api.http.operations.undo_verdict import Undo, Verdict, Wait, verdict_of
-from rmctl.api.http.problems import Problem
+from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads, changed_within
+from rmctl.controllers.workloads.rollout_cause import ref_of
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.event import Event
-from rmctl.store import events
+from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.specs import generations, undo_guards
@@ -131,11 +133,14 @@ def _toggled(guard: Guard, now: float) -> Guard:
 def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Sequence[str]) -> Outcome:
     """Revert the guarded change.
 
-    An apply is reverted to the generations that it replaced, and a single rollout to its last ready generation.
+    An apply is reverted to the generations that it replaced, and a single rollout to its last good version.
     """
     caller = Caller(guard.by, "operator", None if guard.projects is None else frozenset(guard.projects))
+    is_apply = guard.timeout_seconds is not None
+    if is_apply:
+        _check_is_cause(tx, guard, undo)
     requests = [
-        UndoRequest(member.ref, None if guard.timeout_seconds is None else member.generation - 1, member.generation)
+        UndoRequest(member.ref, member.generation - 1 if is_apply else None, member.generation, automatic=True)
         for member in guard.members
         if member.changed
     ]
@@ -143,6 +148,24 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria)
     items = tuple(without(result_of(step, written), "object") for step, written in reverted)
     return Outcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
+
+
+def _check_is_cause(tx: Tx, guard: Guard, undo: Undo) -> None:
+    """Raise a conflict if the apply failed only because it met a rollout that other changes had caused."""
+    applied = {(member.ref, member.generation) for member in guard.members if member.changed}
+    culprit = next((member.ref for member in guard.members if str(member.ref) == undo.culprit), None)
+    refusal = None
+    for owner in () if culprit is None else list_halted(tx, resources.get(tx, culprit)):
+        cause = owner.status.rollout.cause
+        if cause is None:
+            return
+        writes = {(ref_of(change, owner), number) for change in cause.changes for number in change.generations}
+        writes |= {(owner.ref, number) for number in (cause.restart.generations if cause.restart else ())}
+        if not (cause.changes or cause.restart) or writes & applied:
+            return
+        refusal = conflict(owner.ref, f"its rollout was caused by {describe_cause(cause)} outside this apply")
+    if refusal is not None:
+        raise refusal
 
 
 def _record_rejection(tx: Tx, guard_id: str, refusal: str) -> None:

@@ -8,7 +8,7 @@ import typer
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets
-from rmctl.cli.client.undoing import request_undo, undone_lines
+from rmctl.cli.client.undoing import planned_undo_lines, request_undo, undone_lines
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.commands.apply import fits, print_plan
 from rmctl.cli.errors import UNSCHEDULABLE, UsageError
@@ -33,8 +33,9 @@ def undo(
 ) -> int:
     """Revert to the last spec that became ready, or restore resources deleted within the last day.
 
-    Either all resources are reverted or none is. Exits 3 if there is no such spec, 6 if a dry run finds an
-    unschedulable job, 7 on timeout, and 8 as soon as a resource is stalled.
+    During a rollout, revert only what caused it: a change to the resource or its template, or a restart. Either all
+    resources are reverted or none is. Exits 3 if there is no such spec or the cause is a shared template, 6 if a dry
+    run finds an unschedulable job, 7 on timeout, and 8 as soon as a resource is stalled.
     """
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
@@ -53,15 +54,24 @@ def undo(
     elif dry_run:
         print_plan(items)
         out_lines(launch_lines(response))
+        out_lines(planned_undo_lines(items))
     else:
         out_lines(undone_lines(items))
     if dry_run:
         return 0 if all(map(fits, items)) else UNSCHEDULABLE
     if wait:
+        # A bundle reports its halt until it has seen the reverted template, so the template has to be ready first.
+        templates = [_target(session, item) for item in items if item.get("kind") == "template"]
+        if templates and any(target.kind.name != "template" for target in targets):
+            await_ready(session, templates, timeout_seconds)
         await_ready(session, targets, timeout_seconds)
     elif not output_format:
         print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
     return 0
+
+
+def _target(session: Session, item: dict[str, Any]) -> Target:
+    return Target(session.kind(item["kind"]), item["name"], item.get("project", ""))
 
 
 def _request_entry(session: Session, target: Target, to: int | None) -> dict[str, Any]:

@@ -18,8 +18,10 @@ from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.workloads.expansion import JOBS_FINALIZER, ExpectedJob
 from rmctl.controllers.workloads.image_pins import pin_bundle
-from rmctl.controllers.workloads.rollout_inputs import latest_restart, rollout_events
+from rmctl.controllers.workloads.rollout_cause import cause_of
+from rmctl.controllers.workloads.rollout_inputs import describe_halt, latest_restart, rollout_events
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
+from rmctl.controllers.workloads.undone_restart import rewound_jobs, with_rewound_jobs
 from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import earliest, whole_milliseconds
@@ -66,8 +68,11 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         )
         for expected_job in expected
     }
-    images, documents = pin_bundle(bundle, expected, documents, jobs, view.change.restorable)
-    plan = plan_rollout(bundle, expected, documents, view, now)
+    rewound = rewound_jobs(
+        view.change.trail, ((jobs[job.key.wire], job.spec) for job in expected if job.key.wire in jobs)
+    )
+    images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
+    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now))
     current_document = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: current_document(jobs[name]) for name in plan.held}
     addressing = with_addresses(expected, documents, plan.held, jobs, view.peers, current_document)
@@ -89,6 +94,13 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         enqueue=(*data.enqueue, *released_nodes(bundle.status.data, data.replicas)),
         requeue_after=requeue_after,
     )
+
+
+def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutPlan:
+    cause = cause_of(bundle, view.change.trail, view.jobs, plan.rollout)
+    stalled = plan.failed and describe_halt(plan.failed, bundle, cause, has_held_jobs=bool(plan.held))
+    rollout = plan.rollout if cause is None else plan.rollout.model_copy(update={"cause": cause})
+    return changed(plan, rollout=rollout, stalled=stalled)
 
 
 def _reject_spec(bundle: Bundle, view: BundleView, broken: bundle_status.Breakage | None, problem: str) -> Decision:

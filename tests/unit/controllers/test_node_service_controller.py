@@ -20,6 +20,7 @@ from rmctl.resources.kinds.node_service import NodeService, NodeServiceSpec, Nod
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from tests.support.controllers_bundle import SpecHistory
 
 NOW = 1_000_000.0
 
@@ -35,6 +36,7 @@ class Stage:
     status: NodeServiceStatus = field(default_factory=NodeServiceStatus)
     generation: int = 0
     deleted: bool = False
+    specs: SpecHistory = field(default_factory=SpecHistory)
 
     @classmethod
     def of(cls, *nodes: str, **fields: Any) -> Stage:
@@ -71,7 +73,7 @@ class Stage:
 
     def run(self) -> Decision:
         jobs = {name: summarized(job) for name, job in self.jobs.items()}
-        view = NodeServiceView(tuple(self.nodes.values()), jobs, self.templates)
+        view = NodeServiceView(tuple(self.nodes.values()), jobs, self.templates, change=self.specs.origin(self.service))
         decision = NodeServiceController().decide(self.service, view, Facts(now=NOW))
         assert isinstance(decision.status, NodeServiceStatus)
         self.status = decision.status

@@ -1,0 +1,115 @@
+"""Splits the spec of a bundle, node service or template into fields that can be reverted independently."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from copy import deepcopy
+from typing import Any, NamedTuple
+
+from pydantic.alias_generators import to_camel
+
+from rmctl.controllers.workloads.expansion import PROCESS_FIELDS
+from rmctl.controllers.workloads.members import PROBES
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.secret_references import secret_references
+
+ONE_SHOT_FIELDS = ("restartedAt", "retriedAt", "rerunAt")
+"""Spec fields that request a one-time action. They are not part of a spec's version."""
+ROLLED_FIELDS = frozenset(map(to_camel, PROCESS_FIELDS)) | {
+    *PROBES,
+    "backupParameterOverrides",
+    "files",
+    "gang",
+    "reloadSignal",
+    "requirements",
+    "template",
+}
+"""The fields that give an entry a new version."""
+SCALE_AND_POLICY_FIELDS = ("priority", "resiliencePolicy", "deleteAfterSeconds", "nodes", "tiers")
+"""The fields of an owner that, like an entry's `count`, cannot make a rollout fail."""
+
+
+class Field(NamedTuple):
+    """A top-level field, or a field of a bundle's `entry`, or of a node service's `job`.
+
+    The field of an entry whose `name` is empty stands for the entry's existence.
+    """
+
+    name: str
+    entry: str = ""
+    in_job: bool = False
+
+    def __str__(self) -> str:
+        parent = f"jobs[{self.entry}]" if self.entry else "job" if self.in_job else ""
+        return ".".join(filter(None, (parent, self.name)))
+
+    @property
+    def is_separable(self) -> bool:
+        """Whether an undo keeps the field even if it was changed together with the version that failed."""
+        return self.name == "count" if self.entry else not self.in_job and self.name in SCALE_AND_POLICY_FIELDS
+
+
+def entries(owner: str, spec: Document) -> dict[str, Document]:
+    """Return an owner's entries by name. A node service has one, named after the service."""
+    return {owner: spec["job"]} if "job" in spec else {entry["jobName"]: entry for entry in spec.get("jobs", ())}
+
+
+def changed_fields(old: Document, new: Document) -> frozenset[Field]:
+    """Return the fields that differ. An added or removed entry is a single field."""
+    before, after = _values(old), _values(new)
+    fields = {field for field in before.keys() | after.keys() if before.get(field) != after.get(field)}
+    return frozenset(field for field in fields if not field.name or Field("", field.entry) not in fields)
+
+
+def _values(spec: Document) -> dict[Field, Any]:
+    values = {Field(name): value for name, value in spec.items() if name not in ("job", "jobs", *ONE_SHOT_FIELDS)}
+    values |= {Field(name, in_job=True): value for name, value in spec.get("job", {}).items()}
+    for entry in spec.get("jobs", ()):
+        values |= {Field(name, entry["jobName"]): value for name, value in {**entry, "": True}.items()}
+    return values
+
+
+def is_rolled(field: Field, *specs: Document) -> bool:
+    """Return True if changing the field between these specs begins a rollout. For a gang, so does `count`."""
+    if field.name == "count":
+        return any(entries("", spec).get(field.entry, {}).get("gang") for spec in specs)
+    return field.in_job or not field.name or field.name in ROLLED_FIELDS
+
+
+def reverted(current: Document, earlier: Document, fields: Collection[str]) -> Document:
+    """Return the current spec with the earlier values of these fields.
+
+    Bundle volumes are only added, since removing one deletes its data.
+    """
+    spec = _with_values(current, earlier, {name for name in (*current, *earlier) if name in fields})
+    if "volumes" in fields:
+        spec["volumes"] = list(dict.fromkeys((*earlier.get("volumes", ()), *current.get("volumes", ()))))
+    if "job" in current:
+        names = {name for name in (*current["job"], *earlier["job"]) if str(Field(name, in_job=True)) in fields}
+        spec["job"] = _with_values(current["job"], earlier["job"], names)
+    if "jobs" in current:
+        old, new = entries("", earlier), entries("", current)
+        jobs = (_reverted_entry(name, new.get(name), old.get(name), fields) for name in {**old, **new})
+        spec["jobs"] = [entry for entry in jobs if entry is not None]
+    return spec
+
+
+def _reverted_entry(
+    entry: str, current: Document | None, earlier: Document | None, fields: Collection[str]
+) -> Document | None:
+    if current is None or earlier is None:
+        return earlier if str(Field("", entry)) in fields else current
+    return _with_values(current, earlier, {name for name in (*current, *earlier) if str(Field(name, entry)) in fields})
+
+
+def _with_values(current: Document, earlier: Document, names: Collection[str]) -> Document:
+    kept = {name: value for name, value in current.items() if name not in names}
+    return kept | {name: value for name, value in earlier.items() if name in names}
+
+
+def differs_only_in_secrets(old: Document, new: Document, fields: Collection[Field]) -> bool:
+    """Return True if these fields differ only in the `revision` of their secret references."""
+    plain = deepcopy([old, new])
+    for reference in secret_references(plain):
+        reference.pop("revision", None)
+    return changed_fields(*plain).isdisjoint(fields)
