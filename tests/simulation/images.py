@@ -22,10 +22,13 @@ class Registry:
     def __init__(self) -> None:
         self._tags: dict[str, str] = {}
         self._pushes = 0
+        self.broken: set[str] = set()
+        """The digests of images that exit soon after they start."""
 
-    def push(self, image: str) -> str:
+    def push(self, image: str, *, broken: bool = False) -> str:
         self._pushes += 1
         digest = self._tags[image] = f"sha256:{self._pushes:064x}"
+        self.broken |= {digest} if broken else set()
         return digest
 
     def resolve(self, image: str) -> str:

@@ -28,6 +28,8 @@ BAD_TEXT = "bad"
 """A job exits soon after it has read a configuration file with this text."""
 REFUSED_TEXT = "refused"
 """The agent cannot write a configuration file with this text for a running instance."""
+BROKEN = "broken"
+"""A job exits soon after it has started if its RELEASE variable begins with this text."""
 BAD_TEXT_SECONDS = 0.5
 REASONS = {"stopped": STOPPED, "fenced": FENCED, "nodeLost": RESTARTED, "nodeShutdown": NODE_SHUTDOWN}
 
@@ -127,6 +129,8 @@ class Machine:
             always = command.spec.container is not None and command.spec.container.pull == "always"
             process.image_digest = command.image_digest or self.images.digest(command.spec.image, always=always)
         self.read_config(process)
+        if process.image_digest in self.world.registry.broken or command.spec.env.get("RELEASE", "").startswith(BROKEN):
+            self._clock.later(BAD_TEXT_SECONDS, lambda: self.end(process, "exited", code=1))
         if "exits" in script:
             code = int(script.get("code", 1))
             self._clock.later(float(script["exits"]), lambda: self.end(process, "exited", code=code))

@@ -14,8 +14,9 @@ from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import Container, JobEntry
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.dependency_laws import is_waiting_for_job
@@ -164,11 +165,20 @@ class RolloutLaws:
             return
         entries = {entry.job_name: entry for entry in owner.spec.jobs}
         for pin in owner.status.images:
-            key = _pin_key(owner.uid, entries[pin.entry], owner.spec)
+            key = _pin_key(owner.uid, entries[pin.entry], owner.spec, self._release(owner))
             if pin.restarted_at != owner.spec.restarted_at:
                 self._pins.pop(key, None)  # the entry's only job was restarted
             elif pin.digest != self._pins.get(key):
                 self._repin(owner, key, pin.digest)
+
+    def _release(self, owner: Bundle) -> str | None:
+        """Return the RELEASE variable of the template generation that the bundle has seen."""
+        for name, number in owner.status.templates.items():
+            with self._world.committed() as tx:
+                template = resources.find(tx, Ref("template", name, owner.project))
+                for revision in () if template is None else generations.since(tx, template, number)[:1]:
+                    return revision.document.get("env", {}).get("RELEASE")
+        return None
 
     def _repin(self, owner: Bundle, key: tuple[object, ...], digest: str | None) -> None:
         known, before = self._earlier_pins[key], self._owners_before[owner.uid]
@@ -187,7 +197,7 @@ class RolloutLaws:
         job = self._world.watcher.jobs.get(command.uid)
         if job is None or job.spec.image is None or command.generation != job.generation:
             return
-        key = _pin_key(job.owner or "", job.spec, job.spec)
+        key = _pin_key(job.owner or "", job.spec, job.spec, job.spec.env.get("RELEASE"))
         pinned = self._pins.get(key)
         if pinned is not None and key in earlier:
             self._world.counts["starts with a pinned digest"] += 1
@@ -264,10 +274,22 @@ def _is_outdated(owner: Owner, job: Job) -> bool:
     return not has_version(job, entry)
 
 
-def _pin_key(owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec) -> tuple[object, ...]:
+def _pin_key(
+    owner: str, work: JobEntry | JobSpec, spec: BundleSpec | JobSpec, release: str | None
+) -> tuple[object, ...]:
     """Identifies a version by the fields that the features change."""
     fields = (work.image, canonical(work.parameters), bool(work.secret_env), work.requirements.required_capacity)
     entry = work.entry if isinstance(work, JobSpec) else work.job_name
     container = work.container or Container()
     blobs = tuple(filter(None, (getattr(file, "blob", None) for file in (work.files or {}).values())))
-    return owner, entry, *fields, blobs, tuple(container.volumes), container.cap_add, spec.network, spec.restarted_at
+    return (
+        owner,
+        entry,
+        release,
+        *fields,
+        blobs,
+        tuple(container.volumes),
+        container.cap_add,
+        spec.network,
+        spec.restarted_at,
+    )
