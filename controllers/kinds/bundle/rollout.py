@@ -14,7 +14,6 @@ from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.members import PROBES
 from rmctl.controllers.workloads.rollout import Batch, Member, Policy, Version, next_batch
 from rmctl.controllers.workloads.rollout_inputs import (
-    describe_halt,
     describe_wait,
     is_exempt,
     member_of,
@@ -78,8 +77,7 @@ def plan_rollout(
     if rollout.halt is None:
         return changed(plan, progress=describe_wait(batch, policy, bundle))
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
-    failed = rollout.halt.message + unchanged
-    return changed(plan, failed=failed, stalled=describe_halt(failed, bundle, has_held_jobs=bool(batch.held)))
+    return changed(plan, failed=rollout.halt.message + unchanged)
 
 
 def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:
