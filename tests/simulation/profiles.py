@@ -112,6 +112,8 @@ class Profile:
     """Whether a `mixed` workload also has the batch features of batch_features.py."""
     compose: bool = False
     """Whether a `mixed` workload also has the features of compose_features.py."""
+    advice: bool = False
+    """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     varied: bool = True
     """Whether the run also uses templates, reservations, schedules and webhooks, and replays placements at the end."""
 
@@ -300,6 +302,13 @@ PROFILES = {
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
             settle_seconds=150.0,
             **MIXED,
+        ),
+        Profile(
+            "advice",
+            Rates(kills=1.2, agent_kills=0.4, torn=0.1),
+            settle_seconds=150.0,
+            advice=True,
+            **{**MIXED, "changes": 2, "span_seconds": 40.0},
         ),
         Profile(
             "batch",

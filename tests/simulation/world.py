@@ -15,6 +15,7 @@ from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.transaction import Tx
+from tests.simulation.advice_mix import AdviceMix
 from tests.simulation.agent import SimAgent
 from tests.simulation.batch_mix import LAWS, BatchMix
 from tests.simulation.cloud_mix import CloudMix
@@ -78,7 +79,7 @@ class World:
         self.registry = Registry()
         self.client = Client(self)
         mix = BatchMix if self.profile.batch else CloudMix if self.profile.cloud else Mix
-        mix = ComposeMix if self.profile.compose else mix
+        mix = ComposeMix if self.profile.compose else AdviceMix if self.profile.advice else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
         self.feature_laws = [laws(self) for laws in feature_laws]
