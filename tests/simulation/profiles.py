@@ -116,6 +116,8 @@ class Profile:
     """Whether a `mixed` workload also has the batch features of batch_features.py."""
     compose: bool = False
     """Whether a `mixed` workload also has the features of compose_features.py."""
+    advice: bool = False
+    """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     varied: bool = True
     """Whether the run also uses templates, reservations, schedules and webhooks, and replays placements at the end."""
 
@@ -311,6 +313,13 @@ PROFILES = {
             settle_seconds=150.0,
             emphasis={"scale_and_update": 25, "scale_and_resize": 5, "toggle_backup": 25, "scale": 10},
             **MIXED,
+        ),
+        Profile(
+            "advice",
+            Rates(kills=1.2, agent_kills=0.4, torn=0.1),
+            settle_seconds=150.0,
+            advice=True,
+            **{**MIXED, "changes": 2, "span_seconds": 40.0},
         ),
         Profile(
             "batch",
