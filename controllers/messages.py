@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from rmctl.resources.commands import Name, command, quoted, set_secret
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref
 
 
 def counted(number: int, noun: str) -> str:
@@ -17,23 +18,23 @@ def missing_pool(pool: str, kind: str) -> str:
     return f"pool {pool} does not exist; create it, or specify a different pool in the {kind}"
 
 
-def dormant(job: str) -> str:
-    """Return the message for a stopped job or bundle. `job` is the job's display name."""
-    return f"is stopped: run `rmctl start {job}` to start it"
+def dormant(target: Ref) -> str:
+    """Return the message for a stopped job or bundle."""
+    return f"is stopped: run {quoted('start', Name(target))} to start it"
 
 
 def retry_command(target: Bundle | Job) -> str:
     """Return the command that retries a bundle or a job, without rerunning the jobs or tasks that have completed."""
     if isinstance(target, Bundle):
-        return f"rmctl restart {target.ref} --failed"
-    return f"rmctl restart {job_display_name(target.name)}{'' if target.spec.tasks is None else ' --failed'}"
+        return command("restart", target.ref, "--failed")
+    return command("restart", Name(target.ref), "" if target.spec.tasks is None else "--failed")
 
 
-def fix_and_restart(problem: str, owner: str) -> str:
-    """Append recovery instructions to an error that is not retried. `owner` has the form `bundle/site`."""
-    if owner.startswith("bundle/"):
-        return f"{problem}. Fix the cause, then run `rmctl restart {owner} --failed`"
-    return f"{problem}. Fix the cause, then re-apply the {owner.partition('/')[0]} or run `rmctl restart {owner}`"
+def fix_and_restart(problem: str, owner: Ref) -> str:
+    """Append recovery instructions to an error that is not retried."""
+    if owner.kind == "bundle":
+        return f"{problem}. Fix the cause, then run {quoted('restart', owner, '--failed')}"
+    return f"{problem}. Fix the cause, then re-apply the {owner.kind} or run {quoted('restart', owner)}"
 
 
 def node_lost_command(node: str) -> str:
@@ -49,8 +50,8 @@ def starting_over(node: str) -> str:
     )
 
 
-def missing_secret(field: str, secret: str, key: str) -> str:
-    return f"{field}: secret {secret} has no key {key}; set it with `rmctl secret set {secret} {key}`"
+def missing_secret(field: str, project: str, secret: str, key: str) -> str:
+    return f"{field}: secret {secret} has no key {key}; set it with `{set_secret(project, secret, key)}`"
 
 
 def refused_start(reason: str) -> str:

@@ -30,3 +30,7 @@ def command(*words: str | Ref | Name, project: str = "") -> str:
 def quoted(*words: str | Ref | Name, project: str = "") -> str:
     """Return `command` in backticks, for use within a sentence."""
     return f"`{command(*words, project=project)}`"
+
+
+def set_secret(project: str, secret: str, key: str) -> str:
+    return command("secret set", secret, key, project=project)

@@ -6,6 +6,7 @@ They appear in Warning response headers, in `rmctl why` and in the web UI.
 from __future__ import annotations
 
 from rmctl.api.http.summary import counted
+from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import pauses, queue
@@ -39,7 +40,7 @@ def bulk_apply_notice(tx: Tx, ref: Ref) -> str:
 
 def bulk_apply_warnings(tx: Tx, ref: Ref) -> tuple[str, ...]:
     notice = bulk_apply_notice(tx, ref)
-    return (f"{notice}; run `rmctl reconcile {ref}` to start it now",) if notice else ()
+    return (f"{notice}; run {quoted('reconcile', ref)} to start it now",) if notice else ()
 
 
 def list_warnings(tx: Tx, kind: str, project: str | None) -> tuple[str, ...]:

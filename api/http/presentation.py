@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.resources import health
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
@@ -24,8 +24,7 @@ CORRUPT = "its database row is corrupt"
 
 def recovery_hint(ref: Ref) -> str:
     """Return a hint on how to recover from a corrupt row."""
-    option = f" -p {ref.project}" if ref.project not in ("", DEFAULT_PROJECT) else ""
-    return f"restore a backup with rmctl restore, or remove it with rmctl delete{option} {ref} --force --reason WHY"
+    return f"restore a backup with rmctl restore, or remove it with {command('delete', ref, '--force --reason WHY')}"
 
 
 def show(tx: Tx, resource: Resource[Any, Any]) -> Document:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.names import Ref, job_key
@@ -171,7 +172,7 @@ def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
             return stale(error.ref, error.expected, error.actual)
         case store_errors.NotFound(waiting=Ref() as bundle):
             message = f"{not_found(error.ref).message}; {bundle} is queued in a large apply"
-            return Problem(404, "NotFound", message, ref=error.ref, hint=f"rmctl reconcile {bundle}")
+            return Problem(404, "NotFound", message, ref=error.ref, hint=command("reconcile", bundle))
         case store_errors.NotFound():
             return not_found(error.ref)
         case store_errors.BeingDeleted():

@@ -126,7 +126,7 @@ def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
     if not bundle_jobs:
         if not status(fetch(session, Target(BUNDLE, bundle))).get("observedGeneration"):
             problem = f"bundle/{bundle} has no jobs yet: it is waiting to be reconciled"
-            raise UsageError(problem, hint=f"rmctl reconcile bundle/{bundle}")
+            raise UsageError(problem, hint=session.command("reconcile", Target(BUNDLE, bundle)))
         raise UsageError(f"bundle/{bundle} has no jobs")
     selected = [Target(JOB, name(job)) for job in bundle_jobs if manual or spec(job).get("startMode") != "manual"]
     if not selected:

@@ -23,7 +23,7 @@ from rmctl.cli.client.version_skew import with_skew_hint
 from rmctl.cli.errors import ApiStatusError, Cause, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
-from rmctl.resources.version import VERSION
+from rmctl.resources.version import VERSION, is_older
 
 Document = dict[str, Any]
 RESPONSE_TIMEOUT_SECONDS = 60.0
@@ -88,6 +88,7 @@ class Client:
         self.address = address
         self.credentials = access
         self._connection: HTTPConnection | None = None
+        self.has_older_server = False
         self.outcome = ""  # the outcome of the last write, such as `unchanged`
         self.is_limited = False
         """True once the server has reported that the token is restricted to specific projects."""
@@ -368,6 +369,7 @@ class Client:
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.is_limited = "Rmctl-Limited" in response.headers
         server = response.headers.get(VERSION_HEADER)
+        self.has_older_server = server is not None and is_older(server, VERSION)
         if server is not None and _major_version(server) != _major_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))
 

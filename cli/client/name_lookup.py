@@ -12,7 +12,6 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.errors import ApiStatusError, UnknownKind, UsageError
 from rmctl.cli.views.wire import name, spec
-from rmctl.resources.commands import quoted
 from rmctl.resources.names import label_problem
 
 
@@ -32,16 +31,11 @@ def resolve_targets(session: Session, words: Sequence[str], verb: str) -> list[T
             raise
     if not found:
         message = f'no resource or kind is named "{word}" in project {session.project}'
-        raise UsageError(message, hint=f"{session.scope_message(quoted('get', 'resources'))} lists the resources")
+        raise UsageError(message, hint=f"`{session.command('get resources')}` lists the resources")
     if len(found) > 1:
-        commands = (quoted(verb, str(target), project=_project(session, target)) for target in found)
-        hint = session.scope_message(f"run {' or '.join(commands)}")
+        hint = "run " + " or ".join(f"`{session.command(verb, target)}`" for target in found)
         raise UsageError(f'{len(found)} resources are named "{word}"', hint=hint)
     return found
-
-
-def _project(session: Session, target: Target) -> str:
-    return session.project if target.kind.namespaced else ""
 
 
 def _find_by_name(session: Session, word: str) -> Iterator[Target]:

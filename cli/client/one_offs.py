@@ -23,8 +23,7 @@ from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.cli.manifests.one_off import GANG_PORTS, JOB_NAME, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, is_status_stale, metadata, name, spec, status
-from rmctl.resources.commands import quoted
-from rmctl.resources.names import ROLES, JobKey, Ref
+from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.blobs import ROOT
 
 if TYPE_CHECKING:
@@ -55,8 +54,8 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
                 post(**query)
                 return
             if error.reason == "AlreadyExists":
-                hint = f"choose another name, or delete it and its output: rmctl delete {bundle}"
-                error.hint = session.scope_commands(hint)
+                hint = f"choose another name, or delete it and its output: {session.command('delete', bundle)}"
+                error.hint = hint
             elif any(cause.field == "spec.jobs[0].afterUids" for cause in error.causes):
                 warn("the server is too old to tie --after to one bundle, so a new bundle with that name also counts")
                 del spec(document)["jobs"][0]["afterUids"]
@@ -81,8 +80,8 @@ def _warn_if_unschedulable(session: Session, bundle: Target, document: Document)
     with suppress(CliError), closing(session.client):
         plan = session.client.send("POST", paths.PLAN, body, timeout_seconds=PLAN_TIMEOUT_SECONDS)
         for job in plan.get("admission", {}).get("unplaceable", [])[:1]:
-            reason, why = job["reason"].rstrip("."), quoted("why", Ref(BUNDLE.name, bundle.name, session.project))
-            warn(session.scope_message(f"{bundle} cannot be scheduled now: {reason}. It will wait; see {why}"))
+            reason, why = session.scope_message(job["reason"].rstrip(".")), session.command("why", bundle)
+            warn(f"{bundle} cannot be scheduled now: {reason}. It will wait; see `{why}`")
 
 
 def _only_pool(session: Session) -> str:

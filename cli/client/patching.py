@@ -34,7 +34,7 @@ def patch_all(session: Session, targets: list[Target], spec: dict[str, Any], don
     """Merge `spec` into the spec of each target, and print the result."""
     output_format = session.output("json", "yaml", "name")
     documents = [patch(session, target, spec) for target in targets]
-    return print_changed(output_format, targets, documents, done, session.scope_commands(advice))
+    return print_changed(output_format, targets, documents, done, advice)
 
 
 def print_changed(
@@ -56,5 +56,5 @@ def print_changed(
     for target in targets:
         out(f"{target} {'unchanged' if target in unchanged else done}")
     if advice and len(unchanged) < len(targets):
-        print_info(f"Next: {advice.format(target=targets[0], name=str(targets[0]).partition('/')[2])}")
+        print_info(f"Next: {advice}")
     return 0

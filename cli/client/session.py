@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from functools import cached_property
 from typing import TYPE_CHECKING, Self
@@ -15,15 +14,14 @@ from rmctl.cli.client.kinds import KindName, resolve_kind
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
+from rmctl.resources.commands import command
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
     from rmctl.cli.client.http import Client
+    from rmctl.cli.client.targets import Target
 
 DEFAULT_PROJECT = "default"
-
-COMMAND = re.compile(r"\brmctl (?P<project>-n \S+ )?(?=[a-z])")
-QUOTED_COMMAND = re.compile(f"(?<=`){COMMAND.pattern}")
 
 
 class Session:
@@ -72,22 +70,39 @@ class Session:
         """The project set by an option or by the context, if any."""
         return self.flags.project or self.context.project
 
-    def scope_commands(self, text: str, project: str = "") -> str:
-        """Add --context and -n to the rmctl commands in `text` where needed, so that they can be pasted as is.
+    def command(self, *words: str | Target, project: str = "") -> str:
+        """Return a command to suggest, with the flags that it needs to be pasted as is.
 
-        `project` defaults to the session's project. A command that already names a project keeps it.
+        The project is that of a target, or else `project`, or else the session's.
         """
-        return COMMAND.sub(lambda command: self._scope(command, project), text)
+        chosen = next((word.project for word in words if not isinstance(word, str) and word.project), project)
+        return command(self._context_flag, self._project_flag(chosen or self.project), *map(str, words))
+
+    def scope_commands(self, text: str, project: str = "", opening: str = "rmctl ") -> str:
+        """Add what the server cannot know to the commands that it suggests about a resource in `project`.
+
+        That is --context, and `-n default` if the context has another project. Older servers name no project at all.
+        """
+        chosen = project or self.project
+        is_unnamed = chosen == DEFAULT_PROJECT or ("client" in vars(self) and self.client.has_older_server)
+        flag = self._project_flag(chosen) if is_unnamed else ""
+        first, *commands = text.split(opening)
+        for index, rest in enumerate(commands):
+            if rest.startswith("-n ") or rest[:1].islower():
+                flags = (self._context_flag, "" if rest.startswith("-n ") else flag)
+                commands[index] = " ".join((*filter(None, flags), rest))
+        return opening.join((first, *commands))
 
     def scope_message(self, message: str, project: str = "") -> str:
         """Like `scope_commands`, but only within backticks, since a server's message may quote a user's text."""
-        return QUOTED_COMMAND.sub(lambda command: self._scope(command, project), message)
+        return self.scope_commands(message, project, "`rmctl ")
 
-    def _scope(self, command: re.Match[str], project: str) -> str:
-        chosen = project or self.project
-        context = f"--context {self.flags.context} " if self.flags.context else ""
-        needs_project = not command["project"] and chosen != (self.context.project or DEFAULT_PROJECT)
-        return f"rmctl {context}{f'-n {chosen} ' if needs_project else command['project'] or ''}"
+    @property
+    def _context_flag(self) -> str:
+        return f"--context {self.flags.context}" if self.flags.context else ""
+
+    def _project_flag(self, project: str) -> str:
+        return "" if project == (self.context.project or DEFAULT_PROJECT) else f"-n {project}"
 
     @cached_property
     def client(self) -> Client:

@@ -44,7 +44,9 @@ def await_guards(session: Session, guards: Sequence[str], failure: CliError | No
         if state == "refused" or (state == "superseded" and failure is not None):
             warn(safe(f"nothing was undone: {guard.get('refusal')}"))
         if state == "undone" or (state == "refused" and not isinstance(failure, Stalled)):
-            failure = Stalled(str(guard["failure"]), hint=f"rmctl history {guard.get('culprit')}")
+            project = next((item["project"] for item in guard.get("items", ()) if item.get("project")), "")
+            history = session.command("history", str(guard.get("culprit")), project=project)
+            failure = Stalled(str(guard["failure"]), hint=history)
     if failure is not None:
         raise failure
 
@@ -73,9 +75,10 @@ def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) ->
         time.sleep(POLL_SECONDS)
 
 
-def created_lines(items: Sequence[Item]) -> Iterator[str]:
-    for name in (item_name(item) for item in items if item.get("outcome") == "created"):
-        yield safe(f"{name} was created and has not been removed; to remove it, run rmctl delete {name}")
+def created_lines(session: Session, items: Sequence[Item]) -> Iterator[str]:
+    for item in (item for item in items if item.get("outcome") == "created"):
+        delete = session.command("delete", item_name(item), project=item.get("project", ""))
+        yield safe(f"{item_name(item)} was created and has not been removed; to remove it, run {delete}")
 
 
 def undone_lines(items: Sequence[Item]) -> Iterator[str]:
@@ -91,7 +94,7 @@ def planned_undo_lines(items: Sequence[Item]) -> Iterator[str]:
 
 
 def _restored_spec(item: Item) -> str:
-    kept = f" except for {', '.join(item['kept'])}" if item.get("kept") else ""
+    kept = f" except for {', '.join(item['keptFields'])}" if item.get("keptFields") else ""
     return f"the spec of generation {item.get('repeats')}{kept}"
 
 

@@ -27,8 +27,9 @@ from rmctl.cli.views.wire import (
     status,
     title,
 )
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
-from rmctl.resources.records.messages import ask_administrator, scoped
+from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
 BLOCKING_REASONS = (
@@ -62,8 +63,7 @@ def await_ready(
     """
     documents = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
     for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
-        advice = f"{owner} is paused after its canary. Next: rmctl promote {owner}"
-        print_info(session.scope_commands(advice, *filter(None, [project])))
+        print_info(f"{owner} is paused after its canary. Next: {session.command('promote', owner, project=project)}")
     for document in documents:
         if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
             warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
@@ -182,7 +182,7 @@ class WaitTracker:
         scope = f" in project {key[1]}" if key[1] else ""
         outcome = "was deleted" if key in self.latest else f"not found{scope}"
         may_appear = target.kind.name == JOB.name and key not in self.latest
-        hint = f"rmctl wait {target} --for=create" if may_appear else ""
+        hint = command("wait", str(target), "--for=create", project=key[1]) if may_appear else ""
         raise ApiStatusError(
             404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}" {outcome}', hint=hint
         )
@@ -212,7 +212,7 @@ class WaitTracker:
         else:
             return
         subject, project = title(document), namespace(document)
-        raise Stalled(self._scope(f"{subject} {problem}", project), hint=scoped(f"rmctl why {subject}", project))
+        raise Stalled(self._scope(f"{subject} {problem}", project), hint=command("why", subject, project=project))
 
     def timeout_error(self, seconds: float) -> CliError:
         """Build the timeout error, which describes the first pending target, and a job that is holding it up."""
@@ -226,7 +226,7 @@ class WaitTracker:
                 cause += f"; {title(job)} {ready(job).message}"
                 break
         message, project = f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", key[1]
-        hint = scoped(f"rmctl why {target}", project) if key in self.latest else ""
+        hint = command("why", str(target), project=project) if key in self.latest else ""
         return TimedOut(self._scope(message, project), hint=hint)
 
 
@@ -241,8 +241,8 @@ def _empty_pool_hint(job: Document, is_limited: bool) -> str:
     """Suggest a command if the job's pool has no nodes."""
     if job.get("kind") != JOB.name or ready(job).reason != "NoFit" or blocker(job).get("reason") != "NoNodes":
         return ""
-    command = f"rmctl node join NAME --pool {job['spec']['pool']}"
-    return f". Next: {ask_administrator(command) if is_limited else command}"
+    join = f"rmctl node join NAME --pool {job['spec']['pool']}"
+    return f". Next: {ask_administrator(join) if is_limited else join}"
 
 
 def _is_blocking(job: Document) -> bool:

@@ -58,9 +58,9 @@ from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_li
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import launch_lines, preview_lines
 from rmctl.cli.views.wire import Document, ready, spec, title
-from rmctl.resources.commands import command
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator
+from rmctl.resources.records.plan_rows import is_schedulable, job_name, placement_cells, removed_rows
 
 MANAGER = "rmctl"
 NOT_FOUND = 404
@@ -165,8 +165,8 @@ def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> N
     if is_ready:
         out_lines(map(safe, endpoint_lines(session, item["name"])))
     if item["outcome"] == "created" and spec(item["object"]).get("volumes"):
-        advice = f"`rmctl stop {item['name']} --now` keeps the data; `rmctl delete {item_name(item)}` deletes it"
-        print_info(session.scope_commands(advice))
+        stop, delete = session.command("stop", item["name"], "--now"), session.command("delete", item_name(item))
+        print_info(f"`{stop}` keeps the data; `{delete}` deletes it")
 
 
 def _await_apply(session: Session, response: Document, timeout_seconds: float, *, undo_on_failure: bool) -> None:
@@ -185,8 +185,8 @@ def _await_apply(session: Session, response: Document, timeout_seconds: float, *
     except (Stalled, TimedOut) as error:
         if not undo_on_failure:
             raise
-        for line in created_lines(items):
-            print_info(session.scope_commands(line))
+        for line in created_lines(session, items):
+            print_info(line)
         for item in items:
             if item.get("secret") and item["outcome"] == "configured":
                 warn(f"undo does not revert secret values: secret {item['secret']['name']} keeps the new ones")
@@ -290,9 +290,9 @@ def _next_after_apply(session: Session, items: Sequence[Item]) -> str:
     changed = [item for item in items if item.get("outcome") != "unchanged"] or list(items)
     projects = {str(item["project"]) for item in changed if item.get("project")}
     if len(projects) > 1:
-        return "Next: rmctl get resources -A"
+        return f"Next: {session.command('get resources -A')}"
     subject = f"{item_name(changed[0])} -w" if len(changed) == 1 else "resources"
-    return session.scope_commands(f"Next: rmctl get {subject}", *projects)
+    return f"Next: {session.command('get', subject, project=min(projects, default=''))}"
 
 
 def diff(
@@ -470,7 +470,7 @@ def _plan(
         guarded = items if any(manifest.is_compose for manifest in manifests) else pruned
         if any(item.get("deletesVolumes") for item in guarded):
             arguments.append("--delete-volumes")
-        print_info(session.scope_commands(_next_after_plan(session, items, arguments, changed=changed)))
+        print_info(_next_after_plan(session, items, arguments, changed=changed))
     if any(not fits(item) for item in items):
         return UNSCHEDULABLE
     return FOUND_DIFFERENCES if exit_code and changed else 0
@@ -478,14 +478,14 @@ def _plan(
 
 def _filter_jobs(items: Sequence[Item], only: Sequence[str]) -> list[Item]:
     """Filter the items down to the named jobs. Raises UsageError if a job is not in the files."""
-    known = [_job_name(placement) for item in items for placement in item.get("placements") or ()]
+    known = [job_name(placement) for item in items for placement in item.get("placements") or ()]
     unknown = next((name for name in only if name not in known), None)
     if unknown is not None:
         raise UsageError(f"{unknown} is not in these files", hint=f"jobs: {', '.join(known) or 'none'}")
     filtered = [
         {
             **{key: value for key, value in item.items() if key not in ("ends", "deletes")},
-            "placements": [placement for placement in item.get("placements") or () if _job_name(placement) in only],
+            "placements": [placement for placement in item.get("placements") or () if job_name(placement) in only],
         }
         for item in items
     ]
@@ -505,54 +505,13 @@ def print_plan(items: Sequence[Item]) -> None:
             out_lines(f"  {safe(text)}" for text in item.get("warnings") or ())
         placements = item.get("placements") or ()
         for placement, line in zip(
-            placements, table_lines([_placement_cells(entry) for entry in placements]), strict=True
+            placements, table_lines([placement_cells(entry) for entry in placements]), strict=True
         ):
             out(f"  {line}")
             out_lines(f"    {safe(detail)}" for detail in _placement_details(placement))
-        removed = [_removed_cells(job, f"would be stopped (on {job.get('node')})") for job in item.get("ends") or ()]
-        removed += [_removed_cells(job, "would be deleted") for job in item.get("deletes") or ()]
-        out_lines(f"  {line}" for line in table_lines(removed))
+        out_lines(f"  {line}" for line in table_lines(removed_rows(item)))
         shared = (volume for volume in item.get("deletesVolumes") or () if volume.get("replica"))
         out_lines(safe(f"  {volume_name(volume)} would be deleted") for volume in shared)
-
-
-def _removed_cells(job: Item, outcome: str) -> tuple[str, str]:
-    volumes = ", ".join(map(str, job.get("volumes") or ()))
-    lost = f", and its data would be deleted: {volumes}" if volumes else ""
-    return (_job_name(job), f"{outcome}{lost}")
-
-
-def _placement_cells(placement: Item) -> tuple[str, str, str]:
-    job = _job_name(placement)
-    tier = f"tier {placement['tier']}" if placement.get("tier") else ""
-    if placement.get("runTimes"):
-        return (job, "cron job", str(placement.get("sentence") or ""))
-    if placement.get("tasks"):
-        is_running, first = placement.get("answer") == "runs", placement.get("node") or placement.get("machine")
-        return (job, "running" if is_running else f"→ {first}", str(placement["tasks"]))
-    if placement.get("answer") == "runs":
-        outcome = f"unchanged; {placement.get('sentence')}" if placement.get("reloads") else "unchanged"
-        return (job, f"on {placement.get('node')}", outcome)
-    if placement.get("answer") in ("completed", "dropped"):
-        return (job, str(placement["answer"]), "unchanged")
-    if placement.get("answer") == "queued":
-        return (job, "queued", str(placement.get("sentence") or ""))
-    if placement.get("node"):
-        restarts = "restarts, " if placement.get("answer") == "restarts" else ""
-        if placement.get("pulls"):
-            restarts = f"pulls {placement['pulls']}, {'then ' if restarts else ''}{restarts}"
-        reservation = f", in its reservation {placement['reservation']}" if placement.get("reservation") else ""
-        others = [str(name) for name in placement.get("drawn") or () if name != placement["node"]]
-        alternatives = f", or {', '.join(others)} (chosen at random)" if others else ""
-        explanation = f"{tier}{reservation}{alternatives}" if tier else str(placement.get("sentence") or "")
-        return (job, f"→ {placement['node']}", restarts + explanation)
-    destination = f"→ {placement.get('machine') or 'a new machine'}" if _is_schedulable(placement) else "pending"
-    return (job, destination, str(placement.get("sentence") or tier))
-
-
-def _job_name(placement: Item) -> str:
-    name = str(placement.get("job", ""))
-    return name if name.startswith("job/") else display_ref("job", name)
 
 
 def _placement_details(placement: Item) -> Iterator[str]:
@@ -571,27 +530,21 @@ def _placement_details(placement: Item) -> Iterator[str]:
 def fits(item: Item) -> bool:
     preview = item.get("preview") or {"fits": True}
     is_bookable = bool(preview.get("fits") or preview.get("queued"))
-    return is_bookable and all(_is_schedulable(placement) for placement in item.get("placements") or ())
-
-
-def _is_schedulable(placement: Item) -> bool:
-    """Return True if the job has a node, will get one from an elastic tier or in its turn, or does not need one."""
-    is_settled = placement.get("answer") in ("placed", "provision", "completed", "dropped", "scheduled", "queued")
-    return bool(placement.get("node") or placement.get("tier") or is_settled)
+    return is_bookable and all(is_schedulable(placement) for placement in item.get("placements") or ())
 
 
 def _next_after_plan(session: Session, items: Sequence[Item], arguments: Sequence[str], *, changed: bool) -> str:
     if not changed:
         return "Nothing would change."
     placements = [placement for item in items for placement in item.get("placements") or ()]
-    unschedulable = sum(not _is_schedulable(placement) for placement in placements)
-    apply_command = command("apply", safe(shlex.join(arguments)))
+    unschedulable = sum(not is_schedulable(placement) for placement in placements)
+    apply_command = session.command("apply", safe(shlex.join(arguments)))
     if not unschedulable:
         return f"Next: {apply_command}"
     count = f"{unschedulable} of {len(placements)} job{'s' * (len(placements) != 1)} would be unschedulable"
     if (pool := _find_empty_pool(session, items)) is None:
         return f"{count}. To apply anyway: {apply_command}"
-    join = command("node", "join", "NAME", "--pool", pool)
+    join = session.command("node", "join", "NAME", "--pool", pool)
     return (
         f'{count}: pool "{pool}" has no nodes. Next: {ask_administrator(join) if session.client.is_limited else join}'
     )

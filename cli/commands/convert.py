@@ -66,7 +66,7 @@ def _print_next_steps(session: Session, conversion: Conversion) -> None:
     if conversion.secret_values:
         print_info("Set these secret keys before you apply the bundle:")
         for key in conversion.secret_values:
-            print_info(session.scope_commands(f"  rmctl secret set {conversion.secret_name} {key}"))
+            print_info(f"  {session.command('secret set', conversion.secret_name, key)}")
     jobs = conversion.document["spec"]["jobs"]
     if any("from" in source for job in jobs for source in job.get("files", {}).values()):
         print_info(f"Save the bundle in {quote(str(conversion.directory))}, because its file paths are relative.")

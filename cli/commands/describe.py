@@ -172,8 +172,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
 
         _section("Spec (with defaults and sources)", effective_lines(session, document))
     if _may_ask_why(session, target):
-        steps = _deletion_steps(document) or report.get("nextAfterDescribe")
-        _print_steps(session, steps or [f"rmctl why {title(document)}"])
+        steps = _deletion_steps(session, document) or report.get("nextAfterDescribe")
+        _print_steps(session, steps or [session.command("why", title(document))])
 
 
 def _pairs(facts: Iterable[Document]) -> list[tuple[str, str]]:
@@ -236,9 +236,10 @@ def _finalizer_rows(document: Document, clock: ReferenceClock) -> list[tuple[str
     ]
 
 
-def _deletion_steps(document: Document) -> list[str]:
+def _deletion_steps(session: Session, document: Document) -> list[str]:
     """Suggest commands for a stuck deletion, if the resource is being deleted."""
     if metadata(document).get("deletionTimestamp") is None:
         return []
     name = title(document)
-    return [f"rmctl why {name}   or, to skip the cleanup, rmctl delete --force --reason TEXT {name}"]
+    force = session.command("delete --force --reason TEXT", name)
+    return [f"{session.command('why', name)}   or, to skip the cleanup, {force}"]

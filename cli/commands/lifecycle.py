@@ -59,12 +59,12 @@ def start(context: typer.Context, names: Jobs) -> int:
     targets = find_jobs(session, names, manual=False)
     jobs = [patch(session, target, {"active": True}) for target in targets]
     completed = [target for target, job in zip(targets, jobs, strict=True) if status(job).get("phase") == "completed"]
-    advice = "" if completed else session.scope_commands("rmctl get {target} -w")
+    advice = "" if completed else session.command("get", *targets[:1], "-w")
     code = print_changed(output_format, targets, jobs, "started", advice, unchanged=completed)
     for target, job in () if output_format else zip(targets, jobs, strict=True):
         if target in completed:
-            command = f"rmctl restart {target}{' --all' if spec(job).get('tasks') else ''}"
-            print_info(session.scope_commands(f"{target} has completed; run it again with {command}"))
+            restart = session.command("restart", target, "--all" if spec(job).get("tasks") else "")
+            print_info(f"{target} has completed; run it again with {restart}")
     return code
 
 
@@ -86,7 +86,7 @@ def stop(
     if not output_format:
         for target, job in () if now else running:
             print_info(safe(f"{target} {_describe_remaining_process(session, job)}"))
-        print_info(session.scope_commands(f"Next: rmctl start {' '.join(_names_to_start(names, targets, jobs))}"))
+        print_info(f"Next: {session.command('start', *_names_to_start(names, targets, jobs))}")
     return code
 
 
@@ -183,7 +183,7 @@ def restart(
         )
         out(f"{target} {outcome if wait else 'is being restarted'}")
     if not wait or cron_jobs:
-        print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
+        print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0
 
 
@@ -206,7 +206,7 @@ def pause(
         return _control_server(
             session, paths.HOLD, {"reason": reason}, "paused: no new effects will start", "rmctl resume server"
         )
-    return _set_paused(session, what, reason, "paused", "rmctl resume {target}")
+    return _set_paused(session, what, reason, "paused")
 
 
 def resume(context: typer.Context, what: Resources) -> int:
@@ -214,15 +214,16 @@ def resume(context: typer.Context, what: Resources) -> int:
     session: Session = context.obj
     if what == [SERVER]:
         return _control_server(session, paths.RESUME, {}, "resumed: effects will start again", "")
-    return _set_paused(session, what, None, "resumed", "rmctl get {target} -w")
+    return _set_paused(session, what, None, "resumed")
 
 
-def _set_paused(session: Session, what: list[str], reason: str | None, done: str, advice: str) -> int:
+def _set_paused(session: Session, what: list[str], reason: str | None, done: str) -> int:
     output_format = session.output("json", "yaml", "name")
     targets = named_targets(what, session.kind)
     body = {"metadata": {"annotations": {PAUSED_ANNOTATION: reason}}}
     documents = [patch_resource(session, target, body) for target in targets]
-    return print_changed(output_format, targets, documents, done, session.scope_commands(advice))
+    advice = session.command("get", targets[0], "-w") if reason is None else session.command("resume", targets[0])
+    return print_changed(output_format, targets, documents, done, advice)
 
 
 def _control_server(session: Session, path: str, body: dict[str, Any], done: str, advice: str) -> int:
@@ -259,7 +260,7 @@ def reconcile(
     for target in targets:
         out(str(target) if output_format == "name" else f"{target} queued")
     if not output_format:
-        print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
+        print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0
 
 

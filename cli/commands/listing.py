@@ -38,7 +38,7 @@ def list_resources(
     """Run `rmctl get`, and return its exit code."""
     output_format = session.output("wide", *FORMATS)
     if what[0].lower() in EVENTS:
-        raise UsageError("events are listed by a separate command", hint=f"rmctl events {' '.join(what[1:])}".rstrip())
+        raise UsageError("events are listed by a separate command", hint=session.command("events", *what[1:]))
     if what[0].lower() in RECORDS:
         from rmctl.cli.commands.records import show_records
 
@@ -143,8 +143,8 @@ def _print(session: Session, summaries: list[Summary], layout: Layout) -> None:
     rows = [layout.cells(summary, now) for summary in summaries]
     print_table(rows, layout.header if layout.headers else None, status=layout.ready_column)
     if on_terminal() and (unready := not_ready(summaries)):
-        step = f"{len(unready)} not ready. Next: rmctl why {title(unready[0])}"
-        print_info(session.scope_commands(step, namespace(unready[0])))
+        why = session.command("why", title(unready[0]), project=namespace(unready[0]))
+        print_info(f"{len(unready)} not ready. Next: {why}")
 
 
 def _empty_list_message(

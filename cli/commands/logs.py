@@ -320,7 +320,7 @@ def _check_bundle(session: Session, name: str, jobs: list[Document]) -> None:
     except ApiStatusError as error:
         namesake = next((job for job in jobs if job.get("jobName") == name), None)
         if namesake is not None:
-            error.hint = f"rmctl logs {namesake['bundle']}/{name}"
+            error.hint = session.command("logs", f"{namesake['bundle']}/{name}")
         raise
 
 

@@ -31,7 +31,6 @@ from rmctl.cli.views.wire import (
     time_of_day,
     title,
 )
-from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import NOT_READY
 
@@ -93,7 +92,7 @@ def migrate(
         emit(fetch(session, migration), output_format)
     else:
         out(f"{targets[0]} is being moved by {migration}")
-        print_info(session.scope_commands(f"Next: rmctl get {migration} -w"))
+        print_info(f"Next: {session.command('get', migration, '-w')}")
     return 0
 
 
@@ -121,10 +120,9 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
             if status(migration).get("outcome"):
                 break
     except KeyboardInterrupt:
-        advice = (
-            f"watch with `rmctl get {target} -w`, or abort with `rmctl migration abort {target.name} --reason TEXT`"
-        )
-        print_info(session.scope_commands(f"rmctl: stopped watching; the migration continues: {advice}"))
+        abort = session.command("migration abort", target.name, "--reason TEXT")
+        advice = f"watch with `{session.command('get', target, '-w')}`, or abort with `{abort}`"
+        print_info(f"rmctl: stopped watching; the migration continues: {advice}")
         return INTERRUPTED
     evicted = migration["spec"].get("force") and status(migration).get("evicted")
     if not evicted:
@@ -177,19 +175,19 @@ def _raise_if_failed(session: Session, migration: Document) -> None:
     job, reason = f"job/{migration['spec']['job']}", str(migration_status.get("reason") or "no reason was recorded")
     if migration_status.get("reason") == NOT_READY:
         problem = f"{job} is running on {migration_status.get('targetNode')} but is not ready yet"
-        raise Stalled(problem, hint=f"rmctl why {job}")
+        raise Stalled(problem, hint=session.command("why", job))
     if migration_status.get("outcome") == "lost":
-        raise Stalled(f"{job} is being rescheduled because its migration failed: {reason}", hint=f"rmctl why {job}")
+        raise Stalled(
+            f"{job} is being rescheduled because its migration failed: {reason}", hint=session.command("why", job)
+        )
     if migration_status.get("outcome") == "aborted":
         source = _remaining_node(migration)
         outcome = f"{job} remains on {source}" if source else f"{job} was not moved"
         if paused := _describe_pause(session, migration):
-            raise Stalled(
-                f"{job} was not moved: {reason}. It {paused}", hint=command("why", job, project=session.project)
-            )
+            raise Stalled(f"{job} was not moved: {reason}. It {paused}", hint=session.command("why", job))
         if _placement_timed_out(migration):
-            raise UnschedulableError(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
-        raise Stalled(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
+            raise UnschedulableError(f"{outcome}: {reason}", hint=session.command("why", title(migration)))
+        raise Stalled(f"{outcome}: {reason}", hint=session.command("why", title(migration)))
 
 
 def _remaining_node(migration: Document) -> str:
@@ -226,12 +224,12 @@ def abort(
     if not reason.strip():
         raise UsageError("--reason must not be empty")
     target = _resolve_migration(session, name)
-    _raise_unless_abortable(fetch(session, target))
+    _raise_unless_abortable(session, fetch(session, target))
     patch(session, target, {"abort": {"reason": reason}})
     for migration in _watch_migration(session, target):
         if status(migration).get("outcome") == "aborted":
             break
-        _raise_unless_abortable(migration)
+        _raise_unless_abortable(session, migration)
     if output_format:
         emit(migration, output_format)
     else:
@@ -250,13 +248,13 @@ def _resolve_migration(session: Session, word: str) -> Target:
     (job,) = jobs([word])
     name = status(fetch(session, job)).get("migration")
     if not name:
-        raise ApiStatusError(CONFLICT, "Conflict", f"{job} is not being moved", hint="rmctl get migrations")
+        raise ApiStatusError(CONFLICT, "Conflict", f"{job} is not being moved", hint=session.command("get migrations"))
     return Target(MIGRATION, str(name))
 
 
-def _raise_unless_abortable(migration: Document) -> None:
+def _raise_unless_abortable(session: Session, migration: Document) -> None:
     """Raise ApiStatusError if the migration can no longer be aborted."""
     abortable = condition(migration, "Abortable")
     if abortable and not is_condition_true(migration, "Abortable"):
         message = f"{title(migration)} cannot be aborted: {abortable.get('message', '')}"
-        raise ApiStatusError(CONFLICT, "Conflict", message, hint=f"rmctl why {title(migration)}")
+        raise ApiStatusError(CONFLICT, "Conflict", message, hint=session.command("why", title(migration)))

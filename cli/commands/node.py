@@ -116,7 +116,9 @@ def lost(
     annotations = {LOST: rfc3339(session.now()), LOST_REASON: reason or None}
     updated = patch_resource(session, target, {"metadata": {"annotations": annotations}})
     output_format = session.output("json", "yaml", "name")
-    return print_changed(output_format, [target], [updated], "declared lost", "rmctl get {target} -w")
+    return print_changed(
+        output_format, [target], [updated], "declared lost", session.scope_commands(f"rmctl get node/{name} -w")
+    )
 
 
 def _is_local(listener: str) -> bool:
@@ -140,6 +142,7 @@ def cordon(
     reason: Annotated[str | None, typer.Option("--reason", metavar="TEXT", help="reason to show on the node")] = None,
 ) -> int:
     """Mark nodes as unschedulable. Jobs already on them keep running."""
-    return patch_all(
-        context.obj, nodes(names), {"cordoned": True, "cordonReason": reason}, "cordoned", "rmctl uncordon {name}"
-    )
+    session: Session = context.obj
+    targets = nodes(names)
+    undo = session.scope_commands(f"rmctl uncordon {targets[0].name}")
+    return patch_all(session, targets, {"cordoned": True, "cordonReason": reason}, "cordoned", undo)

@@ -54,5 +54,5 @@ def promote(
     if wait:
         await_ready(session, targets, timeout_seconds)
     elif not output_format and any(result["outcome"] == "promoted" for result in results):
-        print_info(session.scope_commands(f"Next: rmctl wait {targets[0]}"))
+        print_info(f"Next: {session.command('wait', targets[0])}")
     return 0

@@ -173,7 +173,7 @@ def resolve(
         return 0
     out(safe(f"effect {response.get('id')} is {response.get('state')}"))
     owner = response.get("owner") or {}
-    print_info(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
+    print_info(f"Next: {session.command('describe', safe(subject(owner)), project=owner.get('project') or '')}")
     return 0
 
 
@@ -248,7 +248,7 @@ def _control(session: Session, action: str, run: str, reason: str, extra_fields:
         return 0
     out(safe(f"run {response.get('id')} is {response.get('state')}"))
     owner = response.get("owner") or {}
-    print_info(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
+    print_info(f"Next: {session.command('describe', safe(subject(owner)), project=owner.get('project') or '')}")
     return 0
 
 

@@ -150,7 +150,7 @@ def _print_outcome(session: Session, target: Target) -> int:
         )
         out(f"{target} is waiting: {reason}")
         print_info(
-            session.scope_commands(f"Next: rmctl wait {target} --for=condition=Booked, or rmctl delete {target}")
+            f"Next: {session.command('wait', target, '--for=condition=Booked')}, or {session.command('delete', target)}"
         )
     return 0 if booked else UNSCHEDULABLE
 

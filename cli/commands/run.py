@@ -142,7 +142,7 @@ def run(
         retention = format_duration(one_off.retention_seconds)
         print_info(f"{bundle} will be deleted with its output and files {retention} after it ends; --keep changes this")
     if detach:
-        print_info(session.scope_commands(f"Next: {_next_step(one_off, bundle)}"))
+        print_info(f"Next: {_next_step(session, one_off, bundle)}")
         return 0
     try:
         return _attach(session, one_off, bundle, timeout_seconds)
@@ -151,10 +151,10 @@ def run(
         raise
 
 
-def _next_step(one_off: OneOff, bundle: Target) -> str:
+def _next_step(session: Session, one_off: OneOff, bundle: Target) -> str:
     if one_off.array is not None:
-        return f"rmctl tasks {bundle.name}"
-    return f"rmctl logs {bundle.name if one_off.nodes is None else f'{bundle.name}/{JOB_NAME}'} -f"
+        return session.command("tasks", bundle.name)
+    return session.command("logs", bundle.name if one_off.nodes is None else f"{bundle.name}/{JOB_NAME}", "-f")
 
 
 def _environment(assignments: Sequence[str]) -> dict[str, str]:
@@ -197,7 +197,7 @@ def _print_output(session: Session, bundle: Target, output: OutputPrinter) -> Do
                     return document
         except Unreachable as error:
             if output.printed > MAX_REPLAY_BYTES:
-                hint = f"the command is still running: rmctl logs {bundle.name} -f"
+                hint = f"the command is still running: {session.command('logs', bundle.name, '-f')}"
                 raise Unreachable(error.message, hint=hint) from None
             outage.report(error)
         time.sleep(RETRY_SECONDS)
@@ -210,7 +210,7 @@ def _deciding_rank(session: Session, bundle: Target) -> Document:
     causes = (job for job in failed if (status(job).get("verdict") or {}).get("reason") != "GangFailed")
     job = next(causes, (*failed, *ranks)[0])
     if job is not ranks[0]:
-        logs = session.scope_commands(f"rmctl logs {bundle.name}/{spec(job).get('jobName')}")
+        logs = session.command("logs", f"{bundle.name}/{spec(job).get('jobName')}")
         print_info(f"rmctl: rank {ranks.index(job)} failed; to see its output: {logs}")
     return job
 
@@ -363,4 +363,4 @@ def _cancel(session: Session, one_off: OneOff, bundle: Target) -> None:
         if one_off.array is None or not stop_if_it_has_results(session, bundle):
             delete(session, bundle)
     except CliError as error:
-        print_info(session.scope_commands(f"rmctl: {error.message}; to stop the command: rmctl delete {bundle}"))
+        print_info(f"rmctl: {error.message}; to stop the command: {session.command('delete', bundle)}")

@@ -89,19 +89,21 @@ def follow_array(session: Session, bundle: Target) -> int:
     counts = status(job).get("tasks") or {}
     out(f"{bundle}  {_totals(counts)}")
     if status(job).get("phase") == "completed":
-        print_info(session.scope_commands(f"Next: rmctl tasks {bundle.name}, or rmctl logs {bundle.name} --task INDEX"))
+        print_info(
+            f"Next: {session.command('tasks', bundle.name)}, or {session.command('logs', bundle.name, '--task INDEX')}"
+        )
         return 0
     verdict = status(job).get("verdict") or {}
     is_stopped_early = bool(counts.get("pending")) and verdict.get("reason") == "TasksFailed"
     if not counts.get("failed") or (counts.get("pending") and not is_stopped_early):
-        raise Stalled(f"{bundle} {ready(job).message}", hint=f"rmctl why {bundle}")
+        raise Stalled(f"{bundle} {ready(job).message}", hint=session.command("why", bundle))
     for task in islice(list_tasks(session, bundle, "failed"), MAX_LISTED_FAILURES):
         label = f"task {task['index']} {describe_parameters(task.get('parameters') or {})}"
         print_info(f"{label.rstrip()}: {describe_result(task)}")
-    retry = f"to retry them with the same command and files: rmctl restart {bundle} --failed"
-    hint = f"rmctl logs {bundle.name} --failed; {retry}"
+    retry = f"to retry them with the same command and files: {session.command('restart', bundle, '--failed')}"
+    hint = f"{session.command('logs', bundle.name, '--failed')}; {retry}"
     problem = verdict["message"] if is_stopped_early else f"{counts['failed']} of {counts['total']} tasks failed"
-    raise CliError(problem, hint=session.scope_commands(hint))
+    raise CliError(problem, hint=hint)
 
 
 def stop_if_it_has_results(session: Session, bundle: Target) -> bool:
@@ -113,7 +115,7 @@ def stop_if_it_has_results(session: Session, bundle: Target) -> bool:
     if ended:
         patch(session, job_of(bundle), {"active": False, "restartedAt": rfc3339(session.now())})
         print_info(f"{bundle} is stopped after {ended} of {counts['total']} tasks, and keeps their results")
-        print_info(session.scope_commands(f"Next: rmctl start {bundle.name} to continue, or rmctl delete {bundle}"))
+        print_info(f"Next: {session.command('start', bundle.name)} to continue, or {session.command('delete', bundle)}")
     return ended > 0
 
 

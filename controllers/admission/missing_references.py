@@ -6,6 +6,7 @@ import difflib
 from collections.abc import Iterable
 
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import GivenWork, SecretKey
 from rmctl.resources.kinds.node import SpareSpec
@@ -51,7 +52,7 @@ def check_secret(ref: Ref, path: str, secret_key: SecretKey, lookups: Lookups) -
     if lookups.secret(ref.project, secret_key.secret, secret_key.key):
         return []
     problem = f"secret not found: {secret_key.secret} has no key {secret_key.key}"
-    return [FieldError(path, problem, f"rmctl secret set {secret_key.secret} {secret_key.key}")]
+    return [FieldError(path, problem, set_secret(ref.project, secret_key.secret, secret_key.key))]
 
 
 def check_blobs(ref: Ref, spec: Spec | GivenWork, lookups: Lookups, pending: tuple[str, ...] = ()) -> list[FieldError]:

@@ -283,7 +283,7 @@ def _crash_looping(jobs: Sequence[tuple[str, Job | None]], desired: int) -> Cond
 
 def _stalled(service: NodeService, status: NodeServiceStatus, problem: str, held: int) -> Condition | None:
     if problem:
-        return condition("Stalled", True, "InvalidSpec", fix_and_restart(problem, str(service.ref)))
+        return condition("Stalled", True, "InvalidSpec", fix_and_restart(problem, service.ref))
     if status.rollout.failed:
         message = describe_halt(status.rollout.failed, service, status.rollout.cause, has_held_jobs=held > 0)
         return condition("Stalled", True, "RolloutFailed", message)

@@ -33,6 +33,7 @@ from rmctl.placement.explain.trace import Trace, describe_plan, format_trace, ra
 from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
 from rmctl.placement.usage import demand_of
+from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import Bundle
@@ -125,7 +126,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
     if turn is not None and not job.spec.node_service:
         demand = demand_of([request] * (job.spec.gang_size or 1))
         if too_large := turn.find_too_large(demand):
-            return Explanation(too_large.message, (), (), f"rmctl edit {job.belongs_to}")
+            return Explanation(too_large.message, (), (), command("edit", job.belongs_to))
         if position and turn.exceeded_limit(request, demand, view):
             return Explanation(position, (), (), position=position)
         for claim in () if is_unschedulable(job) else turn.held_claims():
@@ -142,8 +143,8 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         return Explanation(job_trace.message, nodes, backfill, None, result.rejections, position)
     is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
     suggestions = (*backfill, *(would_fit(request, view, policy) if is_stuck else ()))
-    command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
-    return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, command, result.rejections)
+    first_step = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
+    return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, first_step, result.rejections)
 
 
 def _nodes(job_trace: Trace, holds: dict[str, str]) -> tuple[tuple[str, str], ...]:
@@ -220,8 +221,9 @@ def _preview_job(
     if pool is None:
         return _placed(reader, bundle, desired, change, planned, traced=traced)
     remaining, failed = array_preview.outlook(reader, job, spec)
+    ref = Ref("job", desired.key.wire, bundle.project)
     if not remaining:
-        retry = f"has {counted(failed, 'failed task')}; to retry, run `rmctl restart {name} --failed`"
+        retry = f"has {counted(failed, 'failed task')}; to retry, run {quoted('restart', Name(ref), '--failed')}"
         message, outcome = (retry, "dropped") if failed else ("has completed", "completed")
         return Preview(name, None, None, message, outcome)
     if nodes := [allocation.node for allocation in reader.allocations(uid=job.uid)] if job is not None else []:
@@ -230,7 +232,6 @@ def _preview_job(
         first = _placed(reader, bundle, desired, change, planned, traced=traced)
     if first.node is None and first.machine is None:
         return first
-    ref = Ref("job", desired.key.wire, bundle.project)
     request = request_for(ref, spec, _siblings(bundle, desired, change), planned.view, now=reader.now)
     provisioner, turn = _provisioner(pool, None, spec, planned, reader), job_turn(reader, planned, pool, ref, spec, job)
     tasks = array_preview.claim_more_slots(

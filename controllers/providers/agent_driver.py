@@ -410,7 +410,7 @@ class AgentDriver:
         value = self._secrets(project, secret, key) if self._secrets is not None else None
         if value is not None:
             return value
-        return Deferred(missing_secret(field, secret, key), MISSING_SECRET_RETRY_SECONDS)
+        return Deferred(missing_secret(field, project, secret, key), MISSING_SECRET_RETRY_SECONDS)
 
 
 def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:

@@ -29,6 +29,7 @@ from rmctl.controllers.providers.message_effect import PROVIDER, SEND
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import set_secret
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import mail_recipients
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
@@ -217,7 +218,7 @@ class MessageDriver:
     def _secret(self, project: str, name: str, key: str) -> str:
         value = self._secrets(project, name, key)
         if value is None:
-            raise Undelivered(f"secret {name} has no key {key}; set it with `rmctl secret set {name} {key}`")
+            raise Undelivered(f"secret {name} has no key {key}; set it with `{set_secret(project, name, key)}`")
         return value
 
 

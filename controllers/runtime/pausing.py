@@ -6,6 +6,7 @@ from typing import Any
 
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
@@ -52,4 +53,4 @@ def was_paused(resource: Resource[Any, Any]) -> bool:
 def _describe_pause(resource: Resource[Any, Any], by: Ref, reason: str) -> str:
     suffix = f": {reason}" if reason else ""
     source = "" if by == resource.ref else f" along with {by}"
-    return f"is paused{source}{suffix}. Run `rmctl resume {by}` to resume it"
+    return f"is paused{source}{suffix}. Run {quoted('resume', by)} to resume it"

@@ -16,6 +16,7 @@ from enum import IntEnum
 from typing import Literal
 
 from rmctl.resources import conditions
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
@@ -228,7 +229,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
     name, permit = job_display_name(wait.job.name), wait.job.status.disruption
     match wait.reason:
         case "RunningToCompletion":
-            return f"{name} has not completed yet; run `rmctl stop {name} --now` to stop it"
+            return f"{name} has not completed yet; run {quoted('stop', Name(wait.job.ref), '--now')} to stop it"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"

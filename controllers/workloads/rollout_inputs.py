@@ -129,7 +129,7 @@ def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> 
     member = batch.waiting_for
     if batch.progress.is_paused:
         names = ", ".join(batch.canaries[:MAX_NAMED]) + (", …" if len(batch.canaries) > MAX_NAMED else "")
-        return f"paused after the canary{names and f' on {names}'}: run `rmctl promote {owner.ref}` to continue"
+        return f"paused after the canary{names and f' on {names}'}: run {quoted('promote', owner.ref)} to continue"
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
     if member.state == "ready":

@@ -36,7 +36,9 @@ from rmctl.placement.request import (
 from rmctl.placement.result import Outcome, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.wording import amount
+from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import ANYTHING, Selector
 
@@ -145,7 +147,10 @@ class Diagnosis(NamedTuple):
         )
 
     def edit_command(self) -> str:
-        return f"rmctl edit {'node-service' if self.request.service else 'bundle'}/{self.request.bundle}"
+        request = self.request
+        if request.service:
+            return command("edit", Ref("node-service", request.bundle))
+        return command("edit", Ref("bundle", request.bundle, project_of(request.owner)))
 
 
 def wait_for_reservation(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
@@ -258,7 +263,9 @@ def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None
     since = f" from {rfc3339(claim.start)}" if is_future and claim.start is not None else ""
     if project_of(claim.owner) != project_of(request.owner):
         return f"a reservation in another project did not hold {claim.node}{since}", None
-    return f"reservation {name} did not hold {claim.node}{since}", f"rmctl delete reservation/{name}"
+    return f"reservation {name} did not hold {claim.node}{since}", command(
+        "delete", Ref("reservation", name, project_of(claim.owner))
+    )
 
 
 def add_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:

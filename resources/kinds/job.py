@@ -17,6 +17,7 @@ from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
+from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.resource import Resource, Spec, Status
@@ -756,6 +757,6 @@ class Job(Resource[JobSpec, JobStatus]):
         return self.data_node or status.node or (None if status.last_exit is None else status.last_exit.node)
 
     @property
-    def belongs_to(self) -> str:
-        """The resource that created the job, such as `bundle/site`."""
-        return f"{'node-service' if self.spec.node_service else 'bundle'}/{self.spec.bundle}"
+    def belongs_to(self) -> Ref:
+        """The bundle or node service that created the job."""
+        return Ref("node-service", self.spec.bundle) if self.spec.node_service else bundle_of(self.ref)

@@ -31,11 +31,6 @@ NOT_READY = "it is not ready there yet"
 """The reason for a move that completed before the job became ready. Clients compare against this exact text."""
 
 
-def scoped(text: str, project: str) -> str:
-    """Add `-n PROJECT` to each rmctl command in the text, unless the project is the default or the command has one."""
-    return text if project in ("", "default") else re.sub(r"(^|`)rmctl (?=[a-z])", rf"\1rmctl -n {project} ", text)
-
-
 def ask_administrator(command: str) -> str:
     """Return the hint for a command that a project-scoped token is not allowed to run."""
     return f"ask a fleet administrator to run {command}"

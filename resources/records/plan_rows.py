@@ -19,11 +19,11 @@ def removed_rows(item: Document) -> list[tuple[str, str]]:
 def _removed_cells(job: Document, outcome: str) -> tuple[str, str]:
     volumes = ", ".join(map(str, job.get("volumes") or ()))
     lost = f", and its data would be deleted: {volumes}" if volumes else ""
-    return (_job_name(job), f"{outcome}{lost}")
+    return (job_name(job), f"{outcome}{lost}")
 
 
 def placement_cells(placement: Document) -> tuple[str, str, str]:
-    job = _job_name(placement)
+    job = job_name(placement)
     tier = f"tier {placement['tier']}" if placement.get("tier") else ""
     if placement.get("runTimes"):
         return (job, "cron job", str(placement.get("sentence") or ""))
@@ -50,7 +50,7 @@ def placement_cells(placement: Document) -> tuple[str, str, str]:
     return (job, destination, str(placement.get("sentence") or tier))
 
 
-def _job_name(placement: Document) -> str:
+def job_name(placement: Document) -> str:
     name = str(placement.get("job", ""))
     return name if name.startswith("job/") else display_ref("job", name)
 

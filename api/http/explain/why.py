@@ -19,6 +19,7 @@ from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
@@ -67,7 +68,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     children = tuple(present(child, tx.now).status_row() for child in owned)
     details = (*presenter.details(tx), Section("children", "Children", children))
     if turn_message := bulk_apply_notice(tx, resource.ref):
-        headline, steps = f"{turn_message}.", (f"rmctl reconcile {resource.ref}",)
+        headline, steps = f"{turn_message}.", (command("reconcile", resource.ref),)
     if pause := pause_notice(tx):
         headline = headline if sources.announces_pause else f"{headline.rstrip('.')}. {pause}"
         steps = (RESUME, *steps)

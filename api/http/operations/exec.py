@@ -112,7 +112,7 @@ def _choose_instance(tx: Tx, ref: Ref, command: tuple[str, ...], by: str) -> Ins
     job = resources.get(tx, ref)
     running = [i for i in nodes.list_instances(tx, uid=job.uid) if i.alive and i.state != "prepared"]
     if not running:
-        raise conflict(ref, "is not running", hint=f"rmctl why {ref}")
+        raise conflict(ref, "is not running", hint=commands.command("why", ref))
     current = job.status.instance_id if isinstance(job, Job) else None
     instance = max(running, key=lambda i: (i.id == current, i.attempt))
     count = len(command) - 1

@@ -13,6 +13,7 @@ from rmctl.api.http.roles import action_paths
 from rmctl.controllers.workloads.rollout import promoted
 from rmctl.controllers.workloads.template_progress import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
@@ -41,7 +42,7 @@ def promote(tx: Tx, ref: Ref, by: str) -> Document:
     if not isinstance(owner, Bundle | NodeService):
         raise bad_request(f"{ref} cannot be promoted: only bundles and node services have rollouts")
     if owner.status.observed_generation != owner.generation:
-        raise conflict(ref, f"generation {owner.generation} has not been reconciled yet", hint=f"rmctl why {ref}")
+        raise conflict(ref, f"generation {owner.generation} has not been reconciled yet", hint=command("why", ref))
     rollout = owner.status.rollout
     is_pending = rollout.is_active and (rollout.halt is not None or not rollout.promoted)
     if is_pending:

@@ -17,6 +17,7 @@ from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import set_secret
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
@@ -93,7 +94,7 @@ class SecretRoutes(RouteGroup):
             }
             details = {"name": name, "keys": deleted}
             status = {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
-            return status, [_deletion_warning(name, deleted_key, jobs) for deleted_key, jobs in used.items()]
+            return status, [_deletion_warning(project, name, deleted_key, jobs) for deleted_key, jobs in used.items()]
 
         response, warnings = await self._threads.write(write)
         await self._threads.run_writing(lambda: files.remove(project, name, key))
@@ -140,9 +141,9 @@ def _secret_document(
     return document
 
 
-def _deletion_warning(name: str, key: str, users: list[str]) -> str:
+def _deletion_warning(project: str, name: str, key: str, users: list[str]) -> str:
     jobs = abridged(list(dict.fromkeys(users)), MAX_NAMED_JOBS)
-    return f"{jobs} cannot restart or move until you run `rmctl secret set {name} {key}`"
+    return f"{jobs} cannot restart or move until you run `{set_secret(project, name, key)}`"
 
 
 def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:

@@ -40,6 +40,7 @@ from rmctl.controllers.workloads.rollout_cause import WAITING_ITS_TURN
 from rmctl.controllers.workloads.spec_fields import ONE_SHOT_FIELDS, changed_fields, reverted
 from rmctl.controllers.workloads.undone_restart import with_restart_time
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -47,7 +48,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import Restart
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.merge import same
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref, bundle_of, job_key
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.store import events, resources
@@ -157,7 +158,7 @@ def result_of(step: UndoStep, written: writes.WriteResult) -> Document:
 def _generations(step: UndoStep, written: writes.WriteResult) -> Document:
     document: Document = {"repeats": step.target.number, "generation": written.resource.generation}
     if step.fields is not None and (kept := changed_fields(step.target.document, written.resource.document)):
-        document["kept"] = sorted(map(str, kept))
+        document["keptFields"] = sorted(map(str, kept))
     return document | ({"undoesRestart": True} if step.restart is not None else {})
 
 
@@ -231,7 +232,7 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
     current = subject.generation
     if request.expected_generation is not None and (live is None or request.expected_generation != current):
         state = f"is now at generation {current}" if live is not None else "has been deleted"
-        raise conflict(ref, f"{state}, so it was not reverted", hint=f"rmctl history {ref}")
+        raise conflict(ref, f"{state}, so it was not reverted", hint=command("history", ref))
     history = generations.of(tx, subject.uid)
     if request.to is not None:
         target = _generation_by_number(ref, history, request.to, current if live is not None else None)
@@ -267,9 +268,9 @@ def _check_kind(ref: Ref) -> None:
     """Raise a problem for kinds that have no history."""
     if ref.kind == "job":
         key = job_key(ref.name)
-        raise conflict(ref, "is managed by its bundle", hint=f"rmctl undo bundle/{key.bundle}" if key else "")
+        raise conflict(ref, "is managed by its bundle", hint=command("undo", bundle_of(ref)) if key else "")
     if ref.kind in generations.OPERATIONS:
-        raise conflict(ref, f"{ref.kind}s have no history and cannot be undone", hint=f"rmctl why {ref}")
+        raise conflict(ref, f"{ref.kind}s have no history and cannot be undone", hint=command("why", ref))
 
 
 def _generation_by_number(ref: Ref, history: Sequence[Generation], number: int, current: int | None) -> Generation:
@@ -305,11 +306,11 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
     waiting = (other for other in candidates if other.reason in WAITING_ITS_TURN)
     if (target := next(ready, None) or next(waiting, None)) is not None:
         return target
-    hint = f"rmctl history {live.ref}, then rmctl undo {live.ref} --to GENERATION"
+    hint = f"{command('history', live.ref)}, then {command('undo', live.ref, '--to GENERATION')}"
     previous = next((other for other in earlier if not same(undone_fields(other.document), current_fields)), None)
     if previous is not None and previous.undone_at is None:
-        command = f"rmctl undo {live.ref} --to {previous.number}"
-        hint = f"to revert to the previous spec anyway: {command}; to list the others: rmctl history {live.ref}"
+        undo = command("undo", live.ref, "--to", str(previous.number))
+        hint = f"to revert to the previous spec anyway: {undo}; to list the others: {command('history', live.ref)}"
     raise conflict(
         live.ref,
         "has no generation to revert to: each earlier one is identical, never became ready, or was undone",
@@ -410,7 +411,8 @@ def _changed_templates(tx: Tx, live: AnyResource, target: Generation) -> Iterato
         template = resources.find(tx, Ref("template", name, live.project))
         newest = generations.of(tx, template.uid)[:1] if template is not None else ()
         if newest and newest[0].number > 1 and (newest[0].at or 0) > target.at:
-            yield f"template/{name} has changed since generation {target.number}; run rmctl undo template/{name}"
+            undo = command("undo", Ref("template", name, live.project))
+            yield f"template/{name} has changed since generation {target.number}; run {undo}"
 
 
 def history_document(tx: Tx, ref: Ref) -> Document:

@@ -19,7 +19,6 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.records.messages import scoped
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -64,7 +63,7 @@ class ActionHandler:
         if rejection:
             return await self._confirm(request, action, target, rejection)
         try:
-            message = scoped(await action.run(request, target, form), target.project)
+            message = await action.run(request, target, form)
         except Problem as problem:
             return await self._confirm(request, action, target, problem.message)
         separator = "&" if "?" in target.page else "?"

@@ -19,6 +19,7 @@ from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, display_ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING
@@ -180,7 +181,7 @@ async def _stop(request: Request, target: Target, form: Form) -> str:
     result = "will keep running until it exits, and will not be restarted" if keeps_running else "is stopped"
     if keeps_running and target.field("spec", "tasks"):
         result = "will finish its running tasks, and start no more"
-    return f"{target.title} {result}. To undo: `rmctl start {job_display_name(target.name)}`."
+    return f"{target.title} {result}. To undo: {quoted('start', Name(target.ref))}."
 
 
 async def _confirm_stop_now(request: Request, target: Target) -> Confirmation:
@@ -201,7 +202,7 @@ async def _confirm_start(request: Request, target: Target) -> Confirmation:
 
 async def _start(request: Request, target: Target, _form: Form) -> str:
     await patch(request, target, {"spec": {"active": True}})
-    return f"{target.title} is starting. To undo: `rmctl stop {job_display_name(target.name)}`."
+    return f"{target.title} is starting. To undo: {quoted('stop', Name(target.ref))}."
 
 
 async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
@@ -277,7 +278,7 @@ def _pause_patch(reason: str | None) -> Document:
 
 async def _pause(request: Request, target: Target, form: Form) -> str:
     await patch(request, target, _pause_patch(form.get("reason", "")))
-    return f"{target.title} is paused. To undo: `rmctl resume {target.title}`."
+    return f"{target.title} is paused. To undo: {quoted('resume', target.ref)}."
 
 
 async def _confirm_resume(request: Request, target: Target) -> Confirmation:
@@ -320,7 +321,7 @@ async def _delete(request: Request, target: Target, form: Form) -> str:
     metadata = target.document["metadata"]
     preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
     await call(request, "DELETE", target.path, {"preconditions": preconditions})
-    return f"{target.title} is being deleted. To undo within one day: `rmctl undo {target.title}`."
+    return f"{target.title} is being deleted. To undo within one day: {quoted('undo', target.ref)}."
 
 
 async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
@@ -335,9 +336,7 @@ async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
 
 async def _migrate(request: Request, target: Target, form: Form) -> str:
     await _create_migration(request, target, form, {})
-    return (
-        f"{target.title} is being moved. To undo: `rmctl migration abort {job_display_name(target.name)} --reason WHY`."
-    )
+    return f"{target.title} is being moved. To undo: {quoted('migration abort', Name(target.ref), '--reason WHY')}."
 
 
 async def _create_migration(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> tuple[str, ...]:

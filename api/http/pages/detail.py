@@ -22,7 +22,7 @@ from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
-from rmctl.api.http.presenters.report import Advice, Link, Report, Row, Section
+from rmctl.api.http.presenters.report import Link, Report, Row, Section
 from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
@@ -34,7 +34,7 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
-from rmctl.resources.records.messages import scoped, shortened
+from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import stored_kind
 from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
@@ -157,7 +157,7 @@ def detail(
         name=presenter.title,
         of=resource.ref.kind,
         plural=stored_kind(resource.ref.kind).plural,
-        command=scoped(presenter.command("why"), resource.project),
+        command=presenter.command("why"),
         sentence=report.headline,
         since=ready.last_transition_time if ready is not None and ready.reason == line.reason else 0.0,
         line=line,
@@ -170,7 +170,7 @@ def detail(
         owned_title=presenter.children_title,
         owned=tuple(owned),
         more_owned=len(children) - len(owned),
-        sections=tuple(_report_section(section, resource.project) for section in _sections(report)),
+        sections=tuple(map(_report_section, _sections(report))),
         steps=report.steps,
         conditions=_conditions(resource, tx.now),
         rooms=node_capacities(tx, [resource]),
@@ -192,7 +192,7 @@ def _halt(resource: AnyResource) -> str:
     if not isinstance(resource, Bundle | NodeService) or (halt := resource.status.rollout.halt) is None:
         return ""
     stalled = conditions.find(resource.status.conditions, "Stalled")
-    return stalled.message if stalled is not None and stalled.reason == "RolloutFailed" else halt.message
+    return stalled.message if stalled is not None and stalled.status == "True" else halt.message
 
 
 def _sections(report: Report) -> list[Section]:
@@ -233,28 +233,22 @@ def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tu
     return tuple(fact for fact in facts if fact.text)
 
 
-def _report_section(section: Section, project: str) -> ReportSection:
+def _report_section(section: Section) -> ReportSection:
     if section.is_output:
         return ReportSection(section.id, section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
     header = tuple(next(rows)) if section.has_header else ()
-    cells = tuple(tuple(_cell(text, project) for text in row) for row in rows)
+    cells = tuple(tuple(map(_cell, row)) for row in rows)
     return ReportSection(section.id, section.title, cells, "", header, section.id in INTERNAL_SECTIONS)
 
 
-def _cell(text: str, project: str) -> Cell:
-    if isinstance(text, Link):
-        return Cell(str(text), page_url(*text.ref))
-    if isinstance(text, Advice):
-        return Cell(str(Advice(text.text, scoped(text.command, project))), "")
-    return Cell(scoped(text, project), "")
+def _cell(text: str) -> Cell:
+    return Cell(str(text), page_url(*text.ref) if isinstance(text, Link) else "")
 
 
 def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:
     return tuple(
-        Condition(
-            c.type, c.status, c.reason, format_age(now - c.last_transition_time), scoped(c.message, resource.project)
-        )
+        Condition(c.type, c.status, c.reason, format_age(now - c.last_transition_time), c.message)
         for c in resource.status.conditions
     )
 

@@ -14,11 +14,12 @@ from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.workloads.move_phases import is_committed
 from rmctl.resources import conditions
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import MOVE_ENDS
 from rmctl.resources.kinds.migration import Migration, MigrationStatus
-from rmctl.resources.names import job_ref
+from rmctl.resources.names import Ref, job_ref
 from rmctl.store.db.transaction import Tx
 
 MAX_MOVES = 100
@@ -120,7 +121,7 @@ def _headline(drains: Sequence[DrainRow], interruptions: int, migrations: int) -
         stuck = [job for job in drain.jobs if job.state == "stuck"]
         if stuck:
             jobs = stuck[0].job if len(stuck) == 1 else counted(len(stuck), "job", "jobs")
-            return f"{jobs} cannot leave {drain.node}.", f"rmctl why {drain.line.name}"
+            return f"{jobs} cannot leave {drain.node}.", command("why", Ref("drain", drain.node))
     parts = [f"{counted(migrations, 'job is', 'jobs are')} moving"] if migrations else []
     parts += [f"{counted(len(drains), 'node is', 'nodes are')} being drained"] if drains else []
     parts += [f"{counted(interruptions, 'machine', 'machines')} will be reclaimed"] if interruptions else []

@@ -18,7 +18,6 @@ from starlette.responses import Response
 from rmctl.api.http import roles
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
 
 if TYPE_CHECKING:
@@ -129,7 +128,6 @@ def _templates() -> Environment:
         "log_address": log_url,
         "marked": format_code,
         "may_open": pass_context(_may_open),
-        "scoped": scoped,
         "money": "{:,.2f}".format,
     }
     return environment

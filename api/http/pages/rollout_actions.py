@@ -39,17 +39,25 @@ async def _request_undo(request: Request, target: Target, *, dry_run: bool) -> A
 
 
 async def _confirm_undo(request: Request, target: Target) -> Confirmation:
-    plan = await _request_undo(request, target, dry_run=True)
-    item = plan.body["items"][0]
-    name = display_ref(item["kind"], item["name"])
-    is_target = name == target.title
-    changes = changed_fields(target.document["spec"], item["object"]["spec"]) if is_target else ()
-    return _preview(f"{name} will return to generation {item['repeats']}.", plan)._replace(changes=changes)
+    """The plan may revert a template, instead of the target or along with it."""
+    plan, changes = await _request_undo(request, target, dry_run=True), list[tuple[str, str, str]]()
+    for item in plan.body["items"]:
+        if item["outcome"] != "created":
+            live = await call(request, "GET", Target(item["object"], (), target.now).path)
+            changes += changed_fields(live.body["spec"], item["object"]["spec"])
+    return _preview(_describe_undo(plan, "will return"), plan)._replace(changes=tuple(changes))
 
 
 async def _undo(request: Request, target: Target, _form: Form) -> str:
-    item = (await _request_undo(request, target, dry_run=False)).body["items"][0]
-    return f"{display_ref(item['kind'], item['name'])} is returning to generation {item['repeats']}."
+    return _describe_undo(await _request_undo(request, target, dry_run=False), "is returning")
+
+
+def _describe_undo(response: ApiResponse, verb: str) -> str:
+    return " ".join(
+        f"{display_ref(item['kind'], item['name'])} {verb} to generation {item['repeats']}"
+        + (f", except for {', '.join(item['keptFields'])}." if item.get("keptFields") else ".")
+        for item in response.body["items"]
+    )
 
 
 async def _confirm_promote(request: Request, target: Target) -> Confirmation:

@@ -11,9 +11,10 @@ from rmctl.api.http.presenters.job import OUTPUT_LINES, JobPresenter, launch_sec
 from rmctl.api.http.presenters.report import Fact, Link, Section, truncated
 from rmctl.controllers.messages import counted, retry_command
 from rmctl.controllers.workloads.task_ledger import retry_limit
+from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.names import Ref
 from rmctl.resources.records.progress import QUEUED
 from rmctl.resources.records.task_rows import TaskRow, describe_counts, describe_parameters
 from rmctl.store import tasks
@@ -90,14 +91,14 @@ class ArrayPresenter(JobPresenter):
         return describe_counts(progress.model_dump()) if progress and progress.pending < progress.total else ""
 
     def _next_steps(self, tx: Tx, failed: list[TaskRow]) -> tuple[str, ...]:
-        job, name = self.resource, job_display_name(self.resource.name)
+        job = self.resource
         if failed and self.ready.reason in ("Running", "Dropped", "Broken"):
-            return (f"rmctl logs {name} --task {failed[0].task}", retry_command(job))
+            return (command("logs", Name(job.ref), "--task", str(failed[0].task)), retry_command(job))
         if self.ready.reason in ACTIVE_REASONS and job.spec.active:
-            return (f"rmctl tasks {name}",)
+            return (command("tasks", Name(job.ref)),)
         if self.ready.reason in ("NoProgram", "NoImage", "NotShared", "Dropped", "Broken"):
             return (retry_command(job),)
-        return (f"rmctl start {name}",) if not job.spec.active else next_steps(tx, job)
+        return (command("start", Name(job.ref)),) if not job.spec.active else next_steps(tx, job)
 
 
 def failed_tasks(tx: Tx, job: Job) -> list[TaskRow]:
@@ -121,7 +122,7 @@ def _failure_sections(tx: Tx, job: Job, failed: list[TaskRow]) -> Iterator[Secti
     if not failed:
         return
     omitted = tasks.get_counts(tx, job.uid).failed - len(failed)
-    more = [f"and {omitted} more: rmctl tasks {job_display_name(job.name)} --failed"] if omitted else []
+    more = [f"and {omitted} more: {command('tasks', Name(job.ref), '--failed')}"] if omitted else []
     yield Section("failed-tasks", "Failed tasks", (*(failure_cells(job, row) for row in failed), *more))
     lines = (tasks.find_output(tx, job.uid, failed[0]) or b"").decode("utf-8", "replace").splitlines()
     yield Section(

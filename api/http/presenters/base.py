@@ -10,6 +10,7 @@ from rmctl.api.http.presenters import workflow_runs
 from rmctl.api.http.presenters.report import Fact, Link, Row, Section, Summary
 from rmctl.api.http.services import DrainPlanner, Explanation
 from rmctl.resources import conditions, deletion
+from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.health import assess, health_of
@@ -134,7 +135,7 @@ class Presenter(Generic[R]):
         return f"{self.resource.generation}, observed {self.resource.status.observed_generation}"
 
     def command(self, verb: str) -> str:
-        return f"rmctl {verb} {shlex.quote(self.title)}"
+        return command(verb, shlex.quote(self.title), project=self.resource.project)
 
     def true_condition(self, type_: str) -> Condition | None:
         """Return the condition of this type if its status is True, otherwise None."""

@@ -8,10 +8,10 @@ from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.controllers.kinds.job.after import is_bound
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import Dependency, awaits_dependencies, find_blocking, read_dependencies
-from rmctl.resources.commands import command
+from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import bundle_of, display_ref, job_display_name
+from rmctl.resources.names import bundle_of
 from rmctl.store.db.transaction import Tx
 
 
@@ -60,14 +60,14 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     verdict = job.status.verdict
     reason = None if verdict is None else verdict.reason
     if reason == "TimeLimit":
-        edit = f"rmctl edit {job.belongs_to}   # to raise timeLimitSeconds"
-        return (f"rmctl logs {job_display_name(job.name)} --previous", edit)
+        edit = f"{command('edit', job.belongs_to)}   # to raise timeLimitSeconds"
+        return (command("logs", Name(job.ref), "--previous"), edit)
     if reservation := job.blocker_for("WaitingForReservation"):
-        return (f"rmctl why {reservation}",)
+        return (command("why", reservation, project=job.project),)
     if reason == "GangFailed" or (job.is_held_back and job.status.gang is not None and not awaits_dependencies(job)):
         others = [other for other in _gang_members(tx, job) if other.uid != job.uid]
         culprit = min(others, key=_is_follower, default=None)
-        return () if culprit is None else (f"rmctl why {display_ref('job', culprit.name)}",)
+        return () if culprit is None else (command("why", culprit.ref),)
     if reason != "DependencyFailed" and not (job.spec.active and (awaits_dependencies(job) or _awaits_replica(job))):
         return ()
     blocking = find_blocking(read_dependencies(job, Reader(tx, 0.0)))
@@ -76,7 +76,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     if blocking.state == "missing":
         remedy = f"to remove {blocking.name} from `after`" if is_bound(job, blocking) else f"or create {blocking.name}"
         return (f"{command('edit', bundle_of(job.ref))}   # {remedy}",)
-    return (f"rmctl why {display_ref(blocking.subject.kind, blocking.subject.name)}",)
+    return (command("why", blocking.subject),)
 
 
 def _is_follower(job: Job) -> bool:

@@ -10,6 +10,7 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, 
 from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Section
 from rmctl.controllers.messages import retry_command
+from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -33,10 +34,10 @@ class BundlePresenter(Presenter[Bundle]):
             return self.ready.message + expiry
         spec = self.resource.spec
         if any(entry.start_mode != "manual" for entry in spec.jobs):
-            return f"start it with `rmctl start {self.resource.name}`{expiry}"
+            return f"start it with {quoted('start', Name(self.resource.ref))}{expiry}"
         role = "primary" if spec.resilience_policy is None else "backup"
         first = JobKey(self.resource.name, role, min(name for entry in spec.jobs for name in entry.members))
-        return f"start it with `rmctl start {first.display_name}`{expiry}"
+        return f"start it with {quoted('start', Name(job_ref(first.wire, self.resource.project)))}{expiry}"
 
     def has_subject(self) -> bool:
         status, stalled = self.resource.status, self.true_condition("Stalled")
@@ -78,4 +79,7 @@ class BundlePresenter(Presenter[Bundle]):
         sections = [Section("children", "Jobs", rows), permits.held_by(jobs, tx.now)]
         if self.resource.status.broken:
             return Findings(sections, (retry_command(self.resource),))
-        return Findings(sections, tuple(f"rmctl why {name}" for name, status, *_ in rows if status != "True")[:1])
+        return Findings(
+            sections,
+            tuple(command("why", job.ref) for job, row in zip(jobs, rows, strict=True) if row[1] != "True")[:1],
+        )

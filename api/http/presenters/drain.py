@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.drain import Drain
@@ -73,11 +74,11 @@ class DrainPresenter(Presenter[Drain]):
         if node is None and status.phase == "done":
             return ("rmctl get nodes",)
         if node is not None and node.status.terminate is not None:
-            return (f"rmctl why {node.ref}",)
+            return (command("why", node.ref),)
         has_ended = status.cancelled or (status.phase == "done" and DRAINING not in ledger.blocks(tx, name))
         if has_ended and node is not None and not node.spec.cordoned:
-            return (f"rmctl describe {node.ref}",)
+            return (command("describe", node.ref),)
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
             return (first, f"rmctl uncordon {name}")
-        return (f"rmctl uncordon {name}",) if status.is_finished else (f"rmctl get {self.title} -w",)
+        return (f"rmctl uncordon {name}",) if status.is_finished else (command("get", self.resource.ref, "-w"),)

@@ -143,7 +143,7 @@ class JobPresenter(Presenter[Job]):
 
     @property
     def _no_restart(self) -> str:
-        return f"will not restart until you run `rmctl start {job_display_name(self.resource.name)}`"
+        return f"will not restart until you run {quoted('start', Name(self.resource.ref))}"
 
     def _cron_detail(self, cron: Clock) -> str:
         """Describe a cron job's runs, as in `next run 14:15; last run took 41s`, or return an empty string.
@@ -411,7 +411,6 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
 
     An unresponsive node takes priority, because nothing else helps until it recovers or is declared lost.
     """
-    name = job_display_name(job.name)
     node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
     ready = conditions.find(job.status.conditions, "Ready")
     if (
@@ -419,12 +418,12 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         and (node.status.phase in machines.UNREACHABLE_PHASES or unheard.is_marked(node.status.conditions))
         and (ready is None or ready.status != "True")
     ):
-        return (f"rmctl describe {node.ref}", node_data.mark_lost_command(tx, node.name))
+        return (command("describe", node.ref), node_data.mark_lost_command(tx, node.name))
     stalled = conditions.find(job.status.conditions, "Stalled")
     if stalled is not None and stalled.status == "True" and stalled.reason == "InvalidSpec":
-        return (f"rmctl edit {job.belongs_to}", _restart_command(tx, job))
+        return (command("edit", job.belongs_to), _restart_command(tx, job))
     if job.status.node and not job.spec.active:
-        return (f"rmctl start {name}",)
+        return (command("start", Name(job.ref)),)
     match assess("job", job.status.conditions).reason:
         case "Exited":
             return (command("logs", Name(job.ref)), command("restart", job.ref))
@@ -437,25 +436,28 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         case "Provisioning" if job.status.node:
             return (f"rmctl get node/{job.status.node} -w",)
         case "NoFit" | "Provisioning":
-            return (f"rmctl edit {job.belongs_to}", _add_capacity_command(tx, job.spec.pool))
+            return (command("edit", job.belongs_to), _add_capacity_command(tx, job.spec.pool))
         case "NoProgram" | "NoImage" | "NotShared":
-            return (f"rmctl restart {name}",)
+            return (command("restart", Name(job.ref)),)
         case "RunFailed":
-            return (f"rmctl logs {name} --previous", f"rmctl restart {name}   # runs it now")
+            return (
+                command("logs", Name(job.ref), "--previous"),
+                f"{command('restart', Name(job.ref))}   # runs it now",
+            )
         case "RunMissed" | "Scheduled" if job.spec.is_cron and not job.status.node:
-            return (f"rmctl restart {name}   # runs it now",)
+            return (f"{command('restart', Name(job.ref))}   # runs it now",)
         case "CrashLooping" | "Recovering" | "Broken" | "Dropped":
-            return (f"rmctl logs {name} --previous", _restart_command(tx, job))
+            return (command("logs", Name(job.ref), "--previous"), _restart_command(tx, job))
         case "Dormant":
-            return (f"rmctl start {name}",)
+            return (command("start", Name(job.ref)),)
         case _:
-            return (f"rmctl logs {name} -f",) if job.status.node else (f"rmctl describe {job.ref}",)
+            return (command("logs", Name(job.ref), "-f"),) if job.status.node else (command("describe", job.ref),)
 
 
 def _restart_command(tx: Tx, job: Job) -> str:
     """Return the command that restarts a failing job. `--failed` would skip a job that is still being restarted."""
     if job.spec.node_service:
-        return f"rmctl restart {job.belongs_to}"
+        return command("restart", job.belongs_to)
     bundle = _bundle_of(tx, job) if job.status.verdict else None
     return retry_command(bundle or job)
 
@@ -466,7 +468,7 @@ def _pending_change(tx: Tx, job: Job) -> Section:
         kept = f"no longer in the spec of {bundle.ref}; it will be deleted once the remaining jobs have passed"
         return Section("held", "Pending change", (f"{kept}, or after {quoted('stop', Name(job.ref), '--now')}",))
     is_held = bundle is not None and job_display_name(job.name) in bundle.status.held
-    waiting = f"waiting for its turn in the rollout; `rmctl why {job.belongs_to}` shows the progress"
+    waiting = f"waiting for its turn in the rollout; {quoted('why', job.belongs_to)} shows the progress"
     return Section("held", "Pending change", (waiting,) if is_held else ())
 
 
@@ -485,4 +487,4 @@ def _add_capacity_command(tx: Tx, name: str) -> str:
     """Return the command that adds capacity. If all of the pool's tiers are fixed, a new machine has to join it."""
     pool = resources.find(tx, Ref("pool", name))
     fixed = pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
-    return f"rmctl node join NAME --pool {name}" if fixed else f"rmctl edit pool/{name}"
+    return command("node join NAME --pool", name) if fixed else command("edit", Ref("pool", name))

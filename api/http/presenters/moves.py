@@ -9,6 +9,7 @@ from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
 from rmctl.api.http.presenters.report import Link, Row, Section
 from rmctl.controllers.workloads.move_phases import is_committed, is_irreversible
+from rmctl.resources.commands import Name, command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
@@ -41,15 +42,15 @@ def sections(tx: Tx, migration: Migration) -> Iterator[Section]:
 
 
 def next_steps(migration: Migration) -> tuple[str, ...]:
-    job, status = migration.spec.job, migration.status
+    job, status = job_ref(migration.spec.job, migration.project), migration.status
     if status.outcome == "done":
-        return (f"rmctl describe job/{job}",)
+        return (command("describe", job),)
     if status.is_finished:
-        return (f"rmctl why job/{job}", f"rmctl migrate {job}")
-    watch = f"rmctl get {migration.ref} -w"
+        return (command("why", job), command("migrate", Name(job)))
+    watch = command("get", migration.ref, "-w")
     if is_irreversible(status):
         return (watch,)
-    return (watch, f"rmctl migration abort {migration.name} --reason TEXT")
+    return (watch, command("migration abort", Name(migration.ref), "--reason TEXT"))
 
 
 def timing(phase: PhaseTimes, now: float) -> tuple[str, str]:

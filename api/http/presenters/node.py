@@ -163,7 +163,7 @@ def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
     if node.status.phase in machines.UNREACHABLE_PHASES and not node.status.given_up:
         return (node_data.mark_lost_command(tx, node.name),)
     if node.status.terminate is not None:
-        return (f"rmctl get {node.ref} -w",)
+        return (command("get", node.ref, "-w"),)
     if node_data.is_draining(node) and node.status.jobs and not _is_drained(node):
         return (f"rmctl get drain/{node.name} -w",)
     return node_data.uncordon_steps(node)

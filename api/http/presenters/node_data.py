@@ -42,9 +42,9 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     if node is None or node.status.given_up:
         return ()
     if node.status.phase in UNREACHABLE_PHASES:
-        return (f"rmctl describe {node.ref}", mark_lost_command(tx, node.name))
+        return (command("describe", node.ref), mark_lost_command(tx, node.name))
     if node.deleting or node.status.terminate is not None:  # it cannot be uncordoned
-        return (f"rmctl why {node.ref}",)
+        return (command("why", node.ref),)
     return uncordon_steps(node)
 
 

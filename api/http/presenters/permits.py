@@ -6,10 +6,9 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.workloads.disruption import Budget, Request, Wait, may_disrupt
-from rmctl.resources.commands import command
+from rmctl.resources.commands import Name, command, set_secret
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import display_ref, job_display_name
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
@@ -38,25 +37,23 @@ def relevant_to(tx: Tx, job: Job) -> Section:
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     """Suggest commands for a job whose disruption is deferred. An empty result means that the defaults apply."""
-    deferred, name = job.status.deferred, job_display_name(job.name)
+    deferred = job.status.deferred
     if deferred is None:
         return ()
     match deferred.reason:
         case "Busy" | "LastReady":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
             verdict = may_disrupt(job, _siblings(tx, job), Request(deferred.cause), budget)
-            return (f"rmctl why {display_ref('job', verdict.job.name)}",) if isinstance(verdict, Wait) else ()
+            return (command("why", verdict.job.ref),) if isinstance(verdict, Wait) else ()
         case "RunningToCompletion":
-            return (f"rmctl logs {name} -f", f"rmctl stop {name} --now   # ends the run")
+            return (command("logs", Name(job.ref), "-f"), f"{command('stop', Name(job.ref), '--now')}   # ends the run")
         case "NoSecret":
             keys = dict.fromkeys((key.secret, key.key) for _, key in job.spec.secret_keys())
-            return tuple(
-                f"rmctl secret set {' '.join(key)}" for key in keys if not secrets.contains(tx, job.project, *key)
-            )
+            return tuple(set_secret(job.project, *key) for key in keys if not secrets.contains(tx, job.project, *key))
         case "NoProgram":
-            return tuple(command(verb, job.belongs_to, project=job.project) for verb in ("edit", "undo"))
+            return tuple(command(verb, job.belongs_to) for verb in ("edit", "undo"))
         case "ReplacementFailed":
-            return (f"rmctl logs {name} --previous", f"rmctl undo {job.belongs_to}")
+            return (command("logs", Name(job.ref), "--previous"), command("undo", job.belongs_to))
         case _:
             return ()
 

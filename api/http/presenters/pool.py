@@ -10,6 +10,7 @@ from rmctl.api.http.presenters.job import JobPresenter
 from rmctl.api.http.presenters.report import Fact, Link, Row, Section
 from rmctl.controllers.messages import counted
 from rmctl.controllers.scheduling.queue_messages import describe_use
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.kinds.catalog_status import CatalogStatus, TypeStatus
@@ -17,7 +18,6 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
 from rmctl.resources.kinds.pool_queue import ProjectStatus
 from rmctl.resources.quantities import format_number, format_price, format_spend
-from rmctl.resources.records.messages import scoped
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -62,11 +62,11 @@ class PoolPresenter(Presenter[Pool]):
             Section("catalogs", "Catalogs", tuple(catalogs)),
             machines.backoffs(pool),
             Section("nodes", "Nodes", tuple(nodes)),
-            Section("pending-jobs", "Pending jobs", tuple(map(_with_project, jobs))),
+            Section("pending-jobs", "Pending jobs", tuple(jobs)),
             machines.console(tx, pool.name),
         ]
         if jobs and isinstance(first := jobs[0][0], Link):
-            return Findings(sections, (scoped(f"rmctl why {first}", first.ref.project),))
+            return Findings(sections, (command("why", first.ref),))
         needs_node = not nodes and pool.spec.elastic_tier is None
         return Findings(sections, (f"rmctl node join NAME --pool {pool.name}",) if needs_node else ())
 
@@ -93,12 +93,6 @@ def _list_pool(tx: Tx, name: str) -> tuple[list[Row], list[Row]]:
     jobs = (job for job in resources.list_pending(tx, "job", name) if isinstance(job, Job))
     node_rows: list[Row] = [Presenter(node, tx.now).status_row() for node in nodes]
     return node_rows, [JobPresenter(job, tx.now).status_row() for job in jobs]
-
-
-def _with_project(job: Row) -> Row:
-    """Add the job's project to the commands in its status row."""
-    name = job[0]
-    return (name, *(scoped(cell, name.ref.project) for cell in job[1:])) if isinstance(name, Link) else job
 
 
 def _project_row(project: ProjectStatus) -> Row:

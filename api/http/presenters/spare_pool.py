@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.controllers.kinds.spare_pool.report import describe_counts
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.spare_pool import SpareNode, SparePool
 from rmctl.resources.names import Ref
@@ -41,7 +42,7 @@ class SparePoolPresenter(Presenter[SparePool]):
         if stalled := self.true_condition("Stalled"):
             verb = "describe" if stalled.reason == "NoAccess" else "edit"
             kind = "spare-pool" if stalled.reason == "InvalidShape" else "pool"
-            return Findings(sections, (f"rmctl {verb} {kind}/{name}",))
+            return Findings(sections, (command(verb, Ref(kind, name)),))
         return Findings(sections, tuple(f"rmctl why node/{node.name}" for node in nodes if not node.ready)[:1])
 
     def _state(self, node: SpareNode) -> tuple[str, str]:

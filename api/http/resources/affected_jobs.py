@@ -25,6 +25,7 @@ from rmctl.controllers.workloads.expansion import interruptions, template_names
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.controllers.workloads.service_jobs import selects
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -171,6 +172,6 @@ def warn_of_job_write(_tx: Tx, live: Job, written: Job) -> list[str]:
 
 def _stopped_warning(jobs: Iterable[Job]) -> list[str]:
     """Name the jobs stopped with `rmctl stop`, since applying or restarting does not start them."""
-    names = [job_display_name(job.name) for job in jobs if job.document.get("active") is False]
+    names = [Name(job.ref) for job in jobs if job.document.get("active") is False]
     are = "are" if len(names) > 1 else "is"
-    return [f"{', '.join(names)} {are} stopped until you run `rmctl start {' '.join(names)}`"] if names else []
+    return [f"{', '.join(map(str, names))} {are} stopped until you run {quoted('start', *names)}"] if names else []

@@ -13,6 +13,7 @@ from rmctl.api.http.problems import bad_request, conflict, invalid
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.secret_references import secret_references
 from rmctl.resources.validation import FieldError
@@ -184,7 +185,7 @@ def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
         and (indexed := secrets.find_digest(tx, project, secret.name, reference["key"])) is not None
         and (indexed != revision or reference["key"] in secret.unstored)
     }
-    remedy = f"run `rmctl restart {submission.ref}`"
+    remedy = f"run {quoted('restart', submission.ref)}"
     return (
         [f"running jobs may have another value for {abridged(sorted(keys), MAX_NAMED_KEYS)}; {remedy}"] if keys else []
     )

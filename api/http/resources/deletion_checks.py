@@ -5,10 +5,11 @@ from __future__ import annotations
 from rmctl.api.http.presenters.node_data import mark_lost_command
 from rmctl.api.http.problems import Problem, being_deleted, conflict
 from rmctl.api.http.services import Caller
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, display_ref
-from rmctl.resources.records.messages import abridged, ask_administrator, scoped
+from rmctl.resources.records.messages import abridged, ask_administrator
 from rmctl.resources.registry import KINDS
 from rmctl.store import referrers, resources, tasks
 from rmctl.store.capacity import ledger
@@ -27,7 +28,7 @@ def check_node_unused(tx: Tx, node: AnyResource, now: bool) -> None:
     if is_cloud_node and not now:
         users = [user for user in users if not user.startswith("job/")]
     if any(user.startswith("job/") for user in users):
-        hint = f"rmctl delete {node.ref}" if is_cloud_node else f"rmctl drain {node.name}"
+        hint = command("delete", node.ref) if is_cloud_node else f"rmctl drain {node.name}"
     _check_unused(node, users, hint)
 
 
@@ -57,10 +58,11 @@ def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Prob
         if node is not None:
             state = "lost" if node.status.phase == "lost" else "not responding"
             cause = f"{job.ref} cannot be stopped while node {node.name} is {state}"
-            command = mark_lost_command(tx, node.name)
+            lost = mark_lost_command(tx, node.name)
             is_limited = caller is not None and caller.is_limited
-            return being_deleted(ref, since, cause, hint=ask_administrator(command) if is_limited else command)
-    return being_deleted(ref, since, hint=f"rmctl wait {display_ref(ref.kind, resource.key)} --for=delete")
+            return being_deleted(ref, since, cause, hint=ask_administrator(lost) if is_limited else lost)
+    wait = command("wait", display_ref(ref.kind, resource.key), "--for=delete", project=ref.project)
+    return being_deleted(ref, since, hint=wait)
 
 
 def _find_unresponsive_node(tx: Tx, job: Job) -> AnyResource | None:
@@ -80,5 +82,5 @@ def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tupl
     if not users:
         return ()
     consequence = "jobs that require it cannot be updated, and other jobs will restart without its fields"
-    restore = scoped(f"run `rmctl undo {deleted.ref}` to restore it", deleted.project)
+    restore = f"run {quoted('undo', deleted.ref)} to restore it"
     return (f"{deleted.ref} is used by {abridged(users, MAX_USERS_IN_WARNING)}: {consequence}; {restore}",)

@@ -9,8 +9,9 @@ from rmctl.api.http.resources.field_ownership import manifest_path
 from rmctl.controllers.workloads.disruption import is_running_to_completion
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, job_display_name, job_key
+from rmctl.resources.names import Ref, job_key
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
 
@@ -33,26 +34,33 @@ def check_update(job: Job, before: Document, after: Document) -> None:
     if forbidden_paths := changed - (WRITABLE_ARRAY_FIELDS if is_array else WRITABLE_JOB_FIELDS):
         path = manifest_path(min(forbidden_paths))
         message = f"belongs to {job.belongs_to}: only spec.active and spec.restartedAt can be changed, not {path}"
-        raise forbidden(job.ref, message, hint=f"rmctl edit {job.belongs_to}")
+        raise forbidden(job.ref, message, hint=command("edit", job.belongs_to))
     if ("spec", "restartedAt") not in changed or after["spec"].get("active") is False:
         return
     if is_array:
-        hint = f"rmctl restart {job_display_name(job.name)} --failed"
+        hint = command("restart", Name(job.ref), "--failed")
         raise conflict(job.ref, "is an array, so a restart needs --failed or --all", hint=hint)
     if problem := running_job_problem(job, "restart"):
         raise problem
 
 
 def reject_deletion(_tx: Tx, job: Job, _now: bool) -> NoReturn:
-    name, owner = job_display_name(job.name), job.belongs_to
-    raise forbidden(job.ref, f"belongs to {owner}", hint=f"rmctl stop {name}, or rmctl delete {owner}")
+    owner = job.belongs_to
+    raise forbidden(
+        job.ref, f"belongs to {owner}", hint=f"{command('stop', Name(job.ref))}, or {command('delete', owner)}"
+    )
 
 
 def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem | None:
     """Return a conflict if a restart or move would interrupt a run-to-completion job."""
     if not is_running_to_completion(job):
         return None
-    name = job_display_name(job.name)
-    message = f"has not completed yet, and a {verb} would interrupt it; wait, or run `rmctl stop {name} --now`"
-    hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT   # evicts it"
+    message = (
+        f"has not completed yet, and a {verb} would interrupt it; wait, or run {quoted('stop', Name(job.ref), '--now')}"
+    )
+    hint = (
+        command("logs", Name(job.ref), "-f")
+        if verb == "restart"
+        else f"{command('migrate', Name(job.ref), '--force --reason TEXT')}   # evicts it"
+    )
     return conflict(job.ref, message, hint=hint)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from rmctl.api.http.problems import conflict, invalid
 from rmctl.api.http.resources.job_writes import running_job_problem
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, command
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, MigrationSpec
 from rmctl.resources.kinds.node import Node
@@ -34,7 +35,14 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
     job = None if key is None else resources.by_name(tx, Job, key.wire, ref.project)
     if job is None:
         raise invalid(
-            [FieldError("spec.job", f'job "{spec.job}" not found in project {ref.project}', "rmctl get jobs")], ref
+            [
+                FieldError(
+                    "spec.job",
+                    f'job "{spec.job}" not found in project {ref.project}',
+                    command("get jobs", project=ref.project),
+                )
+            ],
+            ref,
         )
     if job.spec.node_service:
         raise conflict(job.ref, f"cannot be moved from {job.spec.node}: {job.belongs_to} runs one job per node")
@@ -47,13 +55,13 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
     if errors:
         raise invalid(errors, ref)
     if not job.spec.active:
-        raise conflict(job.ref, "cannot be moved while it is stopped", hint=f"rmctl start {spec.job}")
+        raise conflict(job.ref, "cannot be moved while it is stopped", hint=command("start", Name(job.ref)))
     if not spec.force and (running := running_job_problem(job, "move")):
         raise running
     migrations = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
     other = next((migration for migration in migrations if not migration.status.is_finished), None)
     if other is not None:
-        hint = f"rmctl get {other.ref} -w, or rmctl migration abort {other.name} --reason TEXT"
+        hint = f"{command('get', other.ref, '-w')}, or {command('migration abort', Name(other.ref), '--reason TEXT')}"
         raise conflict(job.ref, f"is already being moved by {other.ref}", hint=hint)
     return SystemFields({JOB_UID_LABEL: job.uid}, (MIGRATION_FINALIZER,))
 

@@ -13,6 +13,7 @@ from rmctl.api.http.resources.references import References
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.workloads.move_phases import has_had_turn, is_irreversible
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.job import Job
@@ -47,7 +48,7 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
     if node.status.terminate is not None:
         at = rfc3339(float(int(node.status.terminate.issued_at)))
         requested = f"instance termination was requested at {at}"
-        raise conflict(node.ref, f"{requested} and cannot be cancelled; run `rmctl why {node.ref}` for progress")
+        raise conflict(node.ref, f"{requested} and cannot be cancelled; run {quoted('why', node.ref)} for progress")
     drain = resources.by_name(tx, Drain, name)
     is_cordoned = any(row.reason in (DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
     if not is_cordoned and (drain is None or not drain.is_active):

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import ROLES, display_ref, job_display_name
@@ -72,7 +73,11 @@ def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
     volumes = describe_volumes(lost_volumes(tx, deleted))
     if not volumes:
         return ()
-    stop = f"; to keep them, use `rmctl stop {deleted.name} --now` instead" if deleted.ref.kind == "bundle" else ""
+    stop = (
+        f"; to keep them, use {quoted('stop', Name(deleted.ref), '--now')} instead"
+        if deleted.ref.kind == "bundle"
+        else ""
+    )
     return (f"{display_ref(*deleted.ref[:2])}: its volumes will also be deleted: {volumes}{stop}",)
 
 

@@ -34,6 +34,7 @@ from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds.custom import status_of
@@ -429,9 +430,9 @@ def _hint_for_unchanged(live: AnyResource) -> str:
     current = [condition for condition in live.status.conditions if condition.observed_generation >= live.generation]
     ready, stalled = (conditions.find(current, name) for name in ("Ready", "Stalled"))
     if stalled is not None and stalled.status == "True":
-        return f"{live.ref} is stalled: {shortened(stalled.message)}; rmctl why {live.ref}"
+        return f"{live.ref} is stalled: {shortened(stalled.message)}; {command('why', live.ref)}"
     if ready is not None and ready.reason == FAILING_REASON:
-        return f"{live.ref} {shortened(ready.message)}; rmctl why {live.ref}"
+        return f"{live.ref} {shortened(ready.message)}; {command('why', live.ref)}"
     return ""
 
 

@@ -143,7 +143,7 @@ def _targets(
     targets = [target_named(session.kind(manifest.kind), manifest.name, manifest.project) for manifest in manifests]
     bundle = next((manifest.name for manifest in manifests if manifest.is_compose), None)
     if bundle is not None and not delete_volumes:
-        alternative = session.scope_commands(f"keep it with `rmctl stop {bundle} --now`")
+        alternative = f"keep it with `{session.command('stop', bundle, '--now')}`"
         refuse_data_loss(preview_deletions(session, targets), alternative=alternative)
     return targets
 

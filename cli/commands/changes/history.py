@@ -45,8 +45,8 @@ def history(
     out_lines(table_lines(rows))
     since_expiry = clock.since(response.get("restorableUntil"))
     if since_expiry is not None:
-        advice = f"{target} was deleted; restore it within {format_duration(-since_expiry)} with rmctl undo {target}"
-        print_info(session.scope_commands(advice))
+        undo = session.command("undo", target)
+        print_info(f"{target} was deleted; restore it within {format_duration(-since_expiry)} with {undo}")
     return 0
 
 

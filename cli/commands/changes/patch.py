@@ -207,7 +207,7 @@ def patch(
             unchanged.append(target)
     done = "patched (server dry run)" if dry_run else "patched"
     return print_changed(
-        output_format, selected, updated, done, session.scope_commands("rmctl get {target}"), unchanged=unchanged
+        output_format, selected, updated, done, session.command("get", *selected[:1]), unchanged=unchanged
     )
 
 

@@ -66,7 +66,7 @@ def undo(
             await_ready(session, templates, timeout_seconds)
         await_ready(session, targets, timeout_seconds)
     elif not output_format:
-        print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
+        print_info(f"Next: {session.command('get', targets[0], '-w')}")
     return 0
 
 

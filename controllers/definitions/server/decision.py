@@ -15,6 +15,7 @@ from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.retry import RandomSource
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.custom import RESERVED, DefinedStatus, WorkflowRun, status_of
 from rmctl.resources.model import Frozen, Number, Text
@@ -101,7 +102,7 @@ def explain_blocked_deletion(resource: Resource[Any, Any], decision: Decision, a
     message = deletion.progress(
         f"the outcome of effect {key}{more} is unknown: "
         f"run rmctl effects resolve {quote(f'{resource.uid}:{key}')} --adopt REF --reason WHY if it happened, "
-        f"otherwise rmctl delete {quote(name)} --force --reason WHY"
+        f"otherwise {command('delete', quote(name), '--force --reason WHY', project=resource.project)}"
     )
     new = (condition("Ready", False, "Deleting", message), condition("Stalled", True, "EffectUnknown", message))
     status = decision.status.model_copy(update={"conditions": merge_conditions(resource, new)})

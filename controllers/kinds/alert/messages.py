@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from rmctl.controllers.kinds.alert.groups import OUTAGE, representatives
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.alert import ReportedProblem
-from rmctl.resources.records.messages import scoped
 from rmctl.resources.records.problem import Problem
 
 MAX_DESCRIBED_PROBLEMS = 10
@@ -69,8 +69,9 @@ def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequen
 
 def _list_command(problems: Sequence[Problem]) -> str:
     projects = {problem.ref.project for problem in problems} - {""}
-    command = "rmctl get resources --problems"
-    return f"{command} -A" if len(projects) > 1 else scoped(command, min(projects, default=""))
+    if len(projects) > 1:
+        return command("get resources --problems -A")
+    return command("get resources --problems", project=min(projects, default=""))
 
 
 def _section(title: str, lines: list[str], command: str = "") -> list[str]:
@@ -87,8 +88,7 @@ def _line(problem: Problem) -> str:
         text = problem.unready
     elif problem.condition == OUTAGE and problem.unready:  # every other condition states its own cause
         text = f"{text.rstrip('.')}; {problem.unready}"
-    text = scoped(text, problem.ref.project)
-    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}\n  rmctl why {_target(problem)}"
+    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}\n  {command('why', problem.ref)}"
 
 
 def _ended_line(record: ReportedProblem) -> str:
@@ -99,10 +99,6 @@ def _ended_line(record: ReportedProblem) -> str:
 def name_of(problem: Problem) -> str:
     """Return the display name: `bundle/site`, or `shop: bundle/site` outside the default project."""
     return str(problem.ref) if problem.ref.project in ("", "default") else f"{problem.ref.project}: {problem.ref}"
-
-
-def _target(problem: Problem) -> str:
-    return str(problem.ref) if problem.ref.project in ("", "default") else f"{problem.ref} -n {problem.ref.project}"
 
 
 def _item(problem: Problem) -> Document:

@@ -23,6 +23,7 @@ from rmctl.controllers.workloads.rollout_inputs import (
 )
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.commands import quoted
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -164,7 +165,7 @@ def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) ->
             continue
         unschedulable = conditions.find(job.status.conditions, "Unschedulable")
         if unschedulable is not None and unschedulable.status == "True":
-            remedy = f"`rmctl why job/{member.label}` suggests a fix"
+            remedy = f"{quoted('why', job.ref)} suggests a fix"
             alternative = "with update.strategy allAtOnce, the primary does not wait"
             return f"{member.label} is unschedulable: {unschedulable.message}. {remedy}; {alternative}"
     return ""

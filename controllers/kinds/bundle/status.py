@@ -11,7 +11,9 @@ from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.one_offs import keeps_result
+from rmctl.controllers.workloads.rollout_cause import undo_targets
 from rmctl.resources import conditions
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.health import assess
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
@@ -138,7 +140,7 @@ def ready_condition(
         return condition("Ready", True, "Scheduled", summary + _failed_runs(jobs))
     if job_counts.dormant == job_counts.total:
         is_manual = all(job.spec.start_mode == "manual" for job in jobs)  # `rmctl start BUNDLE` skips manual jobs
-        return condition("Ready", True, "Dormant", dormant(job_display_name(jobs[0]) if is_manual else bundle.name))
+        return condition("Ready", True, "Dormant", dormant(jobs[0].ref if is_manual else bundle.ref))
     if job_counts.completed == job_counts.total:
         return condition("Ready", True, "Completed", "all jobs completed" if job_counts.total > 1 else "job completed")
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)
@@ -224,22 +226,32 @@ def stalled_condition(
     bundle: Bundle, jobs: Sequence[Job], broken_by: Breakage | None, plan: RolloutPlan, problem: str
 ) -> Condition | None:
     if broken_by is not None:
-        message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", str(bundle.ref))
+        message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", bundle.ref)
         reason = broken_by.verdict.reason
+        message += _undo_advice(bundle, plan)
         return condition("Stalled", True, STALLED_REASONS.get(reason, reason), message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in () if plan.failed else jobs:  # restarting a job would not help a halted rollout
         if has_failed(bundle, job) and (verdict := job.status.verdict) is not None:
-            message = fix_and_restart(f"{job_display_name(job)}: {verdict.message}", str(bundle.ref))
+            message = fix_and_restart(f"{job_display_name(job)}: {verdict.message}", bundle.ref)
             return condition("Stalled", True, "JobDropped", message)
     for job in _services(jobs):
         stalled = conditions.find(job.status.conditions, "Stalled") if _is_current(bundle, job) else None
         if stalled is not None and stalled.status == "True" and stalled.reason in NEEDS_OPERATOR_REASONS:
-            return condition("Stalled", True, stalled.reason, f"{job_display_name(job)}: {stalled.message}")
+            message = f"{job_display_name(job)}: {stalled.message}{_undo_advice(bundle, plan)}"
+            return condition("Stalled", True, stalled.reason, message)
     if plan.failed:
         return condition("Stalled", True, "RolloutFailed", plan.stalled)
     return None
+
+
+def _undo_advice(bundle: Bundle, plan: RolloutPlan) -> str:
+    """Return a sentence to append to a job's problem, if a change that can be undone has led to it."""
+    cause = plan.rollout.cause if plan.failed else None
+    if cause is None or all(change.only_secrets for change in cause.changes) or not undo_targets(cause, bundle):
+        return ""
+    return f". To roll back instead, run {quoted('undo', *undo_targets(cause, bundle))}"
 
 
 def _describe_counts(job_counts: JobCounts, exited: int) -> str:
@@ -324,9 +336,7 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
         job_to_move = job_to_move or job
     if violations:
         remedy = (
-            ""
-            if job_to_move is None
-            else f". Run `rmctl migrate {job_display_name(job_to_move)}` to find a better node"
+            "" if job_to_move is None else f". Run {quoted('migrate', Name(job_to_move.ref))} to find a better node"
         )
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy

@@ -10,6 +10,7 @@ from rmctl.controllers.runtime.decision import Apply
 from rmctl.controllers.workloads.disruption import Budget, is_running_to_completion
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources import conditions
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import SecretKey
@@ -156,7 +157,7 @@ def failed_move(drain: Drain, observed: ObservedJob, now: float) -> str:
         return ""
     last = own[-1]
     if last.spec.abort is not None:
-        return f"its move was aborted: {last.spec.abort.reason}. Run `rmctl migrate {last.spec.job}` to move it"
+        return f"its move was aborted: {last.spec.abort.reason}. Run {quoted('migrate', Name(observed.ref))} to move it"
     ended = last.status.phases[-1].started_at if last.status.phases else last.created_at
     return f"its move failed: {last.status.reason}" if now < ended + RETRY_SECONDS else ""
 

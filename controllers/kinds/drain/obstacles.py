@@ -14,6 +14,7 @@ from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
 from rmctl.controllers.workloads.move_phases import has_had_turn
+from rmctl.resources.commands import Name, quoted, set_secret
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
@@ -167,15 +168,15 @@ def _pinned_with_replica(job: Job, node: str) -> Obstacle | None:
 
 
 def _stop_remedy(job: Job) -> str:
-    target = job.spec.bundle if job.spec.shares_replica else job_display_name(job.name)
-    return f"run `rmctl stop {target} --now` to stop it and keep the data"
+    target = job.belongs_to if job.spec.shares_replica else job.ref
+    return f"run {quoted('stop', Name(target), '--now')} to stop it and keep the data"
 
 
 def _missing_secret(observed: ObservedJob) -> Obstacle | None:
     if observed.missing_secret is None:
         return None
     secret, key = observed.missing_secret.secret, observed.missing_secret.key
-    remedy = f"set it with `rmctl secret set {secret} {key}`"
+    remedy = f"set it with `{set_secret(observed.ref.project, secret, key)}`"
     return Obstacle("NoSecret", f"cannot restart: secret {secret} has no key {key}; {remedy}")
 
 

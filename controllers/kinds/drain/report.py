@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rmctl.controllers.kinds.drain.jobs import DEPARTED_STATES
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine
 from rmctl.controllers.messages import counted
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainStatus, StayingReservation
@@ -42,7 +43,9 @@ def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: flo
 def remaining_reservation(reservation: Reservation) -> StayingReservation:
     end = reservation.status.end
     until = "" if end is None else f" until {rfc3339(end)}"
-    reason = f"holds capacity{until} unless it fits on another node; run `rmctl delete {reservation.ref}` to release it"
+    reason = (
+        f"holds capacity{until} unless it fits on another node; run {quoted('delete', reservation.ref)} to release it"
+    )
     return StayingReservation(name=reservation.name, project=reservation.project, reason=reason)
 
 

@@ -96,7 +96,7 @@ def _find_stall(builder: DecisionBuilder) -> tuple[str, str] | None:
             remedy = "Create it again, or remove it from `after`"
             return "DependencyBlocked", f"its dependency {other.name} was deleted. {remedy}"
         if other.is_broken:
-            return "DependencyBlocked", f"{_failure(other)}. Run `rmctl why {bundle_of(other.subject)}` for details"
+            return "DependencyBlocked", f"{_failure(other)}. Run {quoted('why', bundle_of(other.subject))} for details"
     return None
 
 

@@ -15,11 +15,12 @@ from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop
 from rmctl.resources.kinds.job_references import Place, first_port, reference_of
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import job_display_name, job_ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
@@ -80,9 +81,10 @@ def _wait(
     deadline = max(since, builder.view.server_started_at) + SIGNAL_TIMEOUT_SECONDS  # excludes server downtime
     if now < deadline:
         return builder.requeue_at(deadline), PendingStop(instance=row.id, since=since, waiting_for=waiting_for)
+    first = job_ref(waiting_for[0], builder.job.project)
     message = (
         f"is stopping on {row.node} while still listed by {', '.join(waiting_for)}: no reload within"
-        f" {format_duration(SIGNAL_TIMEOUT_SECONDS)}, so requests may fail. See `rmctl why job/{waiting_for[0]}`"
+        f" {format_duration(SIGNAL_TIMEOUT_SECONDS)}, so requests may fail. See {quoted('why', first)}"
     )
     return builder.adding(events=(Event("ReloadTimedOut", message, "Warning"),)), None
 

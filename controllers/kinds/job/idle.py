@@ -6,6 +6,7 @@ from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import after, cron, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.messages import dormant, fix_and_restart
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec, Verdict
@@ -62,12 +63,12 @@ def _is_server(spec: JobSpec) -> bool:
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
     builder = builder.with_status(phase="dormant", next_start_at=None, owes_restart=False)
-    return builder.report(condition("Ready", True, "Dormant", dormant(messages.display_name(builder.job))))
+    return builder.report(condition("Ready", True, "Dormant", dormant(builder.job.ref)))
 
 
 def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
     bundle = builder.job.belongs_to
-    message = f"will not be scheduled: {bundle} is broken. Run `rmctl why {bundle}` for details"
+    message = f"will not be scheduled: {bundle} is broken. Run {quoted('why', bundle)} for details"
     pending = builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
     return pending.report(condition("Ready", False, "Broken", message))
 

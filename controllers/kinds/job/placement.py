@@ -43,6 +43,7 @@ from rmctl.placement.explain.explanation import launch_blocked_clause, port_conf
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources import conditions
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -370,8 +371,8 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
     spec = builder.job.spec
     node, retry_at = spec.data_node or builder.status.data_node, builder.now + RETRY_SECONDS
     if node is not None and node not in builder.view.nodes:
-        target = spec.bundle if spec.data_node else messages.display_name(builder.job)
-        remedy = f"run `rmctl restart {target}` to start it without that data"
+        target = builder.job.belongs_to if spec.data_node else builder.job.ref
+        remedy = f"run {quoted('restart', Name(target))} to start it without that data"
         message = f"its data was on {node}, which no longer exists; {remedy}"
         ready = condition("Ready", False, "DataLost", message)
         return _pending(builder).report(ready, stalled=("DataLost", message), next_reconcile=retry_at)

@@ -200,11 +200,8 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     node, problem = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
     if problem and lacking:
         cause_text = messages.describe_refusals(lacking)
-        undo = quoted("undo", builder.job.belongs_to, project=builder.job.project)
-        advice = f"Correct the command or install the program, or roll back with {undo}"
-        return builder.blocked_by("NoProgram", cause_text).deferring(
-            cause, "NoProgram", f"{cause_text}. {advice}"
-        ), None
+        message = f"{cause_text}. Correct the command, or install the program"
+        return builder.blocked_by("NoProgram", cause_text).deferring(cause, "NoProgram", message), None
     if problem and refusals:
         builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
         return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None

@@ -266,7 +266,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     name = job.spec.bundle
     owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
     missing = (
-        missing_secret(path, where.secret, where.key)
+        missing_secret(path, job.project, where.secret, where.key)
         for path, where in job.spec.secret_keys()
         if may_start and not reader.has_secret(job.project, where.secret, where.key)
     )

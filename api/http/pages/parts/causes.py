@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
-from rmctl.resources.records.messages import scoped
+from rmctl.resources.commands import command
 from rmctl.resources.registry import BUILT_IN, stored_kind
 
 MAX_CAUSES = 12
@@ -124,7 +124,7 @@ def _cause(key: Key, group: Sequence[StatusEntry], now: float) -> Cause:
         len(group),
         tuple(Member(line.name, _address(line), _detail(line)) for line in named[:MAX_NAMED_MEMBERS]),
         href,
-        scoped(shlex.join(["rmctl", "why", f"{key.kind}/{first.name}"]), first.project),
+        command("why", shlex.quote(f"{key.kind}/{first.name}"), project=first.project),
         hashlib.sha256(repr(key).encode()).hexdigest()[:12],
     )
 

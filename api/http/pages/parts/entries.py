@@ -20,7 +20,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.messages import scoped, shortened
+from rmctl.resources.records.messages import shortened
 from rmctl.store import listing, resources
 from rmctl.store.capacity import ledger, unheard
 from rmctl.store.db.transaction import Tx
@@ -120,9 +120,7 @@ def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     else:
         look = "good" if ready == "True" else "idle"
     age = format_age(now - int(resource.created_at))
-    return Entry(
-        presenter.title, ready, reason, age, where, scoped(detail, resource.project), page_url(*resource.ref), look
-    )
+    return Entry(presenter.title, ready, reason, age, where, detail, page_url(*resource.ref), look)
 
 
 def node_capacities(tx: Tx, stored: Iterable[AnyResource]) -> tuple[NodeCapacityRow, ...]:
@@ -169,6 +167,6 @@ def events_of(tx: Tx, records: Sequence[EventRecord]) -> tuple[EventRow, ...]:
         count_suffix = f" (×{event['count']})" if event["count"] > 1 else ""
         href = page_url(event["kind"], event["name"], event["project"])
         ago = format_age(tx.now - record.last_at)
-        message = scoped(shortened(event["message"]), event["project"]) + count_suffix
+        message = shortened(event["message"]) + count_suffix
         rows.append(EventRow(ago, event["severity"], event["type"], event["for"], message, href, record.last_at))
     return tuple(rows)

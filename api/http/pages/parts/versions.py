@@ -54,7 +54,7 @@ def _version(bundle: Bundle, job: Job) -> JobVersion:
         return JobVersion("previous", "")  # the spec already describes the version that comes next
     runs = _cut(spec.image or shlex.join(spec.command or ()), MAX_PROGRAM_LENGTH)
     runs += f" ({spec.image_digest[:SHORT_DIGEST]})" if spec.image_digest else ""
-    if job_display_name(job.name) in bundle.status.held:
+    if job_display_name(job.name) in (*bundle.status.held, *bundle.status.surplus):
         return JobVersion("previous", runs)
     return JobVersion("new" if spec.entry in bundle.status.rollout.groups else "current", runs)
 

@@ -19,6 +19,7 @@ from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.nomination import fits_when_empty
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.pool import Pool
@@ -44,7 +45,11 @@ def schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         return _wait(builder, "is waiting for the rest of its gang to be created or updated", may_hold=False)
     if (stopped := next((other for other in others if not other.spec.active), None)) is not None:
         name = display_name(stopped)
-        return _wait(builder, f"is waiting for its gang: {name} is stopped; run `rmctl start {name}`", may_hold=False)
+        return _wait(
+            builder,
+            f"is waiting for its gang: {name} is stopped; run {quoted('start', Name(stopped.ref))}",
+            may_hold=False,
+        )
     if (late := next((other for other in others if not _has_joined(other, builder.status.attempt)), None)) is not None:
         action = "stop" if late.status.phase in ("running", "stopping") else "be ready for scheduling"
         return _wait(builder, f"is waiting for its gang: {display_name(late)} must {action} first", may_hold=True)
