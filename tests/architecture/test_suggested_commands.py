@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from tests.architecture.sources import PACKAGES, modules, relative_path
+from tests.architecture.tree import PACKAGES, modules, relative_path
 
 UNFINISHED = re.compile(r"rmctl ((?:[a-z][\w-]* )+[\w/-]*)$")
 """Literal text that ends within a command, so that the next placeholder is one of its arguments."""

@@ -19,6 +19,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.providers.agent_commands import ExecJob
 from rmctl.controllers.providers.agent_driver import DISCONNECTED
+from rmctl.resources import commands
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node

@@ -13,7 +13,6 @@ from rmctl.cli.client.waiting import READY, WaitTracker
 from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.errors import Stalled
 from rmctl.cli.views.summary import summary_from_condition
-from rmctl.resources.records.messages import scoped
 from tests.support.cli_objects import a_condition, a_job, a_node, a_running_job
 from tests.support.cli_runs import CliResult, Rmctl, at_terminal
 from tests.support.fake_api import FakeApi, Request, Response, presented
@@ -154,10 +153,10 @@ def test_a_command_in_a_message_includes_the_resources_project(api: FakeApi, rmc
 
 def test_a_failed_wait_suggests_commands_in_the_resources_project() -> None:
     """A manifest can name a project other than the session's."""
-    message = "run `rmctl restart hello/web`"
+    message = "run `rmctl -n team-b restart hello/web`"
     job = a_job("hello/primary/web", ("False", "Dropped", message))
     job["metadata"]["namespace"] = "team-b"
-    tracker = WaitTracker([Target(JOB, "hello.primary.web", "team-b")], READY, "default", scope=scoped)
+    tracker = WaitTracker([Target(JOB, "hello.primary.web", "team-b")], READY, "default")
     tracker.observe(WatchChange("LISTED", "job", summary_from_condition(job)))
     job["status"]["conditions"].append(a_condition("Stalled", "True", "Dropped", message))
     with pytest.raises(Stalled) as stalled:
