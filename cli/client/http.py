@@ -19,7 +19,6 @@ from urllib.parse import urlencode
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import Address
-from rmctl.cli.client.version_skew import with_skew_hint
 from rmctl.cli.errors import ApiStatusError, Cause, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
@@ -403,6 +402,8 @@ def _major_version(version: str) -> str:
 
 
 def _error_of(response: HTTPResponse, status: Document) -> ApiStatusError:
+    from rmctl.cli.client.version_skew import with_skew_hint
+
     return with_skew_hint(error_from_status(response.status, status), response.headers.get(VERSION_HEADER))
 
 

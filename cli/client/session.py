@@ -14,7 +14,6 @@ from rmctl.cli.client.kinds import KindName, resolve_kind
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
-from rmctl.resources.commands import command
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
@@ -76,7 +75,8 @@ class Session:
         The project is that of a target, or else `project`, or else the session's.
         """
         chosen = next((word.project for word in words if not isinstance(word, str) and word.project), project)
-        return command(self._context_flag, self._project_flag(chosen or self.project), *map(str, words))
+        flags = (self._context_flag, self._project_flag(chosen or self.project))
+        return " ".join(filter(None, ("rmctl", *flags, *map(str, words))))
 
     def scope_commands(self, text: str, project: str = "", opening: str = "rmctl ") -> str:
         """Add what the server cannot know to the commands that it suggests about a resource in `project`.

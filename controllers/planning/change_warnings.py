@@ -1,4 +1,4 @@
-"""Warns about what a change to a bundle does to its existing jobs. Every write and every plan shows these warnings."""
+"""Warns about what a change to a bundle does to its existing jobs, for every write and every plan."""
 
 from __future__ import annotations
 

@@ -413,8 +413,10 @@ def test_a_service_name_that_is_not_a_job_name_gets_a_suggestion(shop: Shop, com
     assert command == "why" or '"db_migrate" is invalid: expected lower-case letters' in result.err
 
 
-def test_why_suggests_the_kind_for_a_bundle_name(shop: Shop) -> None:
-    assert "such as bundle/shop" in shop.rmctl("why shop").err
+def test_why_finds_a_project_by_its_name(shop: Shop) -> None:
+    assert 'no resource or kind is named "shop"' in shop.rmctl("why shop").err
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    assert shop.rmctl("why shop").out.startswith("bundle/shop")
 
 
 @pytest.mark.parametrize("command", ["convert", "validate", "apply", "delete"])

@@ -208,7 +208,7 @@ def test_undo_skips_two_broken_versions_and_keeps_unrelated_changes_and_their_ow
     user.apply({SHOP: shop(3, entry("db"), entry("cache"), **WORSE, **later)}, "Stalled")
     (item,) = user.recovers(partial(user.undo, SHOP))
     assert user.get(SHOP).document == shop(3, entry("db"), entry("cache"), **GOOD, **later)
-    assert item["kept"] == ["jobs[cache]", "jobs[web].count", "jobs[web].stopGraceSeconds", "priority"]
+    assert item["keptFields"] == ["jobs[cache]", "jobs[web].count", "jobs[web].stopGraceSeconds", "priority"]
     with user.world.committed() as tx:
         assert managed_fields.everything(tx, resources.get(tx, SHOP).uid)["rmctl"]["spec"]["priority"] == 7
 

@@ -142,7 +142,7 @@ def _hostile_job(tx: Tx) -> None:
     bundle = resources.get(tx, Ref("bundle", LONG, "blue"))
     spec, failing = (
         a_job_spec("encode", bundle=LONG, pool="cloud"),
-        condition("Ready", False, "Failing", f"exit 1; run `rmctl restart encode`: {HOSTILE}"),
+        condition("Ready", False, "Failing", f"exit 1; run `rmctl -n blue restart encode`: {HOSTILE}"),
     )
     job = put(tx, HOSTILE_JOB, spec, failing, owner=bundle.uid, phase="backoff", node=LONG)
     ledger.reserve(tx, Allocation("hostile", job.uid, job.ref, "i-2", "cloud", LONG, 8000))
@@ -151,7 +151,7 @@ def _hostile_job(tx: Tx) -> None:
         nodes.put_instance(tx, ended(job.uid, f"i-{attempt}", "primary", LONG, attempt, "exited"))
     nodes.put_log_tail(tx, LogTail(job.uid, "i-2", 2, f"\x1b[31mred\x1b[0m\n{HOSTILE}\n".encode(), False, tx.now))
     events.add(tx, job.ref, job.uid, Event("JobFailed", HOSTILE, "Warning"))
-    events.add(tx, job.ref, job.uid, Event("JobBroken", "run `rmctl restart encode`", "Warning"))
+    events.add(tx, job.ref, job.uid, Event("JobBroken", "run `rmctl -n blue restart encode`", "Warning"))
 
 
 def _history(tx: Tx) -> None:

@@ -17,7 +17,7 @@ from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.tasks import ArrayProgress, array_progress
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.parts.usage_graphs import UsageGraph
-from rmctl.api.http.pages.parts.versions import Change, JobVersion, job_versions, list_changes
+from rmctl.api.http.pages.parts.versions import Change, JobVersion, describe_halt, job_versions, list_changes
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
@@ -29,8 +29,6 @@ from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
@@ -183,16 +181,9 @@ def detail(
         trends=_trends(tx, resource.name) if "trends" in presenter.charts else (),
         has_log=presenter.runs_instances,
         progress=progress,
-        halt=_halt(resource),
+        halt=describe_halt(resource),
         versions=job_versions(resource, children[:MAX_CHILDREN]),
     )
-
-
-def _halt(resource: AnyResource) -> str:
-    if not isinstance(resource, Bundle | NodeService) or (halt := resource.status.rollout.halt) is None:
-        return ""
-    stalled = conditions.find(resource.status.conditions, "Stalled")
-    return stalled.message if stalled is not None and stalled.status == "True" else halt.message
 
 
 def _sections(report: Report) -> list[Section]:

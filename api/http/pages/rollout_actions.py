@@ -1,4 +1,4 @@
-"""The actions that handle a release: undo, promote and scale. Each is confirmed with the preview that `plan` gives."""
+"""The actions that handle a release: undo, promote and scale, each with the preview that `plan` gives."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from freezegun import freeze_time
 
-from rmctl.cli.commands.apply import _placement_cells
+from rmctl.resources.records.plan_rows import placement_cells
 from rmctl.resources.wire import to_wire
 from tests.support.cli_objects import NOW
 from tests.support.cli_runs import Rmctl
@@ -78,4 +78,4 @@ def test_restart_triggers_a_run_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jo
 def test_a_plan_shows_a_cron_jobs_sentence_whole() -> None:
     sentence = "runs at 02:00; would fit on node-a now"
     placement = {"job": "dump/primary/dump", "runTimes": ["2026-12-27T02:00:00Z"], "sentence": sentence}
-    assert _placement_cells(placement)[1:] == ("cron job", sentence)
+    assert placement_cells(placement)[1:] == ("cron job", sentence)

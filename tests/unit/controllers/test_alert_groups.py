@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from rmctl.controllers.messages import fix_and_restart
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.problem import Problem
@@ -124,13 +125,16 @@ def test_a_problem_stored_without_a_group_is_assigned_one(watch):
 
 def test_the_text_states_the_cause_once_and_its_commands_name_the_project(watch):
     for number in range(11):
-        message, unready = "web: exit 1. Fix it, then `rmctl restart bundle/b`", "is broken because web failed: exit 1"
+        message, unready = fix_and_restart("web: exit 1", Ref("bundle", "b", "shop")), "web failed: exit 1"
         ref = Ref("bundle", f"b{number}", "shop")
         watch.problems.append(Problem(ref, ref.name, "Stalled", "RestartCeiling", message, 0.0, {}, unready))
     mail, _ = watch.run()
     lines = mail.request["text"].splitlines()
     assert [*lines[:2], lines[-1]] == [
-        "- shop: bundle/b0 since 1970-01-01T00:00:00Z: web: exit 1. Fix it, then `rmctl -n shop restart bundle/b`",
-        "  rmctl why bundle/b0 -n shop",
+        (
+            "- shop: bundle/b0 since 1970-01-01T00:00:00Z: web: exit 1. "
+            "Fix the cause, then run `rmctl -n shop restart bundle/b --failed`"
+        ),
+        "  rmctl -n shop why bundle/b0",
         "- and 1 more: rmctl -n shop get resources --problems",
     ]

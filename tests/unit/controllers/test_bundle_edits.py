@@ -243,7 +243,7 @@ def test_a_proxy_keeps_its_ready_list_until_the_renamed_entry_is_ready() -> None
 
 def submit(fleet: ArrayFleet, **options: Any) -> dict[str, Any]:
     """Submit the bundle that `rmctl run` builds, and return its entry."""
-    manifest = bundle_of(OneOff(["pg_dump"], **options), Resolved("w", "local", 29500, "", {}))
+    manifest = bundle_of(OneOff(["pg_dump"], **options), Resolved("w", "local", 29500, "", {}, {}))
     apply_all(fleet, manifest)
     return manifest["spec"]["jobs"][0]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.operations.undo import UndoRequest, choose_generation
+from rmctl.api.http.operations.undo import UndoRequest, _choose_steps
 from rmctl.controllers.admission.dependencies import check_dependencies
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
@@ -251,7 +251,7 @@ def test_undo_returns_to_a_pipeline_that_was_only_waiting(fleet: ElasticFleet) -
     for extra in ((), (step("c"),), (step("large", requirements={"requiredCapacity": 99}),), (step("d"),)):
         fleet.apply("bundle/p", a_bundle(*pipeline, *extra))
     with fleet.store.read() as tx:
-        assert choose_generation(tx, UndoRequest(ref_of("bundle/p"), None, None)).target.number == 2
+        assert [step.target.number for step in _choose_steps(tx, UndoRequest(ref_of("bundle/p")), ())] == [2]
 
 
 OTHERS = {"q": a_bundle(step("x", after={"p/a": "ended"}), a_job_entry("nightly", schedule={"cron": "0 3 * * *"}))}

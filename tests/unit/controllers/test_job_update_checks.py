@@ -47,7 +47,7 @@ def test_the_old_instance_runs_until_its_node_has_found_the_program():
 
 def test_a_program_that_no_node_has_stalls_the_update_until_it_is_installed():
     env = refuse(mistyped(), "node-a", "node-b")
-    advice = "Correct the command or install the program, or roll back with `rmctl undo bundle/ch`"
+    advice = "Correct the command, or install the program"
     assert env.condition_tuple("Stalled") == ("True", "NoProgram", f"{MISSING} on node-a, node-b. {advice}")
     assert (stopped(env), env.job.status.kept) == ([], True)
     env.respond(check_on(env, "node-b"), "applied").run()

@@ -1,4 +1,4 @@
-"""The version that each of a bundle's jobs is running, and the resource's history of specs."""
+"""A release as its page shows it: a halt, the version that each job is running, and the history of specs."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from rmctl.controllers.workloads.expansion import run_fingerprint
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.store.db.transaction import Tx
@@ -39,6 +41,14 @@ class Change(NamedTuple):
     problem: str
     outcome: str
     is_current: bool
+
+
+def describe_halt(resource: AnyResource) -> str:
+    """Return why the resource's rollout has halted and what would help, or an empty string."""
+    if not isinstance(resource, Bundle | NodeService) or (halt := resource.status.rollout.halt) is None:
+        return ""
+    stalled = conditions.find(resource.status.conditions, "Stalled")
+    return stalled.message if stalled is not None and stalled.status == "True" else halt.message
 
 
 def job_versions(owner: AnyResource, children: Sequence[AnyResource]) -> tuple[JobVersion, ...]:

@@ -114,6 +114,13 @@ DRY_RUNS = {
         for prefix in ("", "/namespaces/{project}")
         for method, body in (("PUT", a_document(name="web")), ("PATCH", {"spec": {"priority": 1}}), ("DELETE", {}))
     },
+    **{
+        ("POST", f"{API}{prefix}/{{plural}}/{{name}}/scale"): (
+            f"{API}{prefix}/bundles/web/scale".format(project="shop"),
+            {"count": 2},
+        )
+        for prefix in ("", "/namespaces/{project}")
+    },
     ("POST", f"{API}/batch"): (f"{API}/batch", {"documents": [WEB]}),
     ("POST", f"{API}/batch/delete"): (f"{API}/batch/delete", {"resources": [{"kind": "bundle", "name": "web"}]}),
     ("POST", f"{API}/plan"): (f"{API}/plan", {"documents": [WEB]}),

@@ -17,14 +17,13 @@ import pytest
 from rmctl.api.http.pages.fleet import MAX_SQUARES
 from rmctl.api.http.pages.parts.funnel import ORDER, TITLES, Reason, Stage, funnel
 from rmctl.api.http.services import Explanation
-from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.placement.filters import Rejection
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
-from tests.support.builders import a_job_spec, a_pool
+from tests.support.builders import a_pool
 from tests.support.http_serving import serving
 from tests.support.page_fleet import put
 from tests.support.page_scene import HOSTILE, HOSTILE_JOB, LONG, WAITING_JOB, Scene, a_scene
@@ -67,20 +66,10 @@ def test_commands_can_be_pasted(scene):
 
 
 @pytest.mark.parametrize("page", ["failing", "bundle"])
-def test_commands_in_messages_include_the_project(scene, page):
+def test_a_pages_commands_include_the_project(scene, page):
     body = text(scene, scene.pages[page]).partition("</title>")[2]
     shown, _, _raw_status = body.partition('<details id="status">')
-    assert "rmctl -n blue restart encode" in shown
-    assert "rmctl restart encode" not in shown
-
-
-def test_a_suggestion_that_would_make_a_job_fit_includes_the_project():
-    plan = Explanation("no node fits", (), (Suggestion("it were smaller", "rmctl edit bundle/b"),), "")
-    job = Ref("job", "b.primary.web", "blue")
-    with serving(explain=lambda _tx, _job: plan) as served:
-        served.store.write(lambda tx: put(tx, job, a_job_spec(), condition("Ready", False, "NoFit"), phase="pending"))
-        page = served.client.get(f"/ui/job/{job.name}?project=blue", headers=HTML).text
-    assert "it were smaller: rmctl -n blue edit bundle/b" in page
+    assert set(re.findall(r"<(?:code|pre)>rmctl (\S+ \S+)", shown)) == {"-n blue"}
 
 
 def test_a_node_page_links_to_its_jobs_in_other_projects(scene):
