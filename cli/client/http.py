@@ -368,7 +368,7 @@ class Client:
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.is_limited = "Rmctl-Limited" in response.headers
         server = response.headers.get(VERSION_HEADER)
-        self.has_older_server = server is not None and is_older(server, VERSION)
+        self.has_older_server = server is None or is_older(server, VERSION)
         if server is not None and _major_version(server) != _major_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))
 

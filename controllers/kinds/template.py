@@ -15,6 +15,7 @@ from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
 from rmctl.controllers.workloads.rollout_inputs import describe_halt
 from rmctl.controllers.workloads.template_progress import stage_of
 from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -68,5 +69,6 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
             advice = describe_halt(problem, user, user.status.rollout.cause, has_held_jobs=False)
             return condition("Ready", False, "RollingOut", problem), condition("Stalled", True, "RolloutFailed", advice)
     more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
-    pause = f"; paused after the canary: run `rmctl promote {paused[0]}` to continue" if paused else ""
+    promote = quoted("promote", unfinished[0].ref)
+    pause = f"; paused after the canary: run {promote} to continue" if paused else ""
     return (condition("Ready", False, "RollingOut", f"is being rolled out to {unfinished[0].ref}{more}{pause}"),)

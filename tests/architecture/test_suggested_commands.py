@@ -12,7 +12,12 @@ UNFINISHED = re.compile(r"rmctl ((?:[a-z][\w-]* )+[\w/-]*)$")
 FLEET_WIDE = re.compile(
     r"(node|uncordon|cordon|drain|runs|effects|restore|init) |plan -f $|.* (node|pool|drain|interruption)/$"
 )
-NOT_SUGGESTIONS = ("cli/commands/records.py: get ", "cli/demo/", "cli/new_kind.py", "cli/compose/")
+WITHOUT_TARGET = (
+    "api/certificate_authority.py: authority ",
+    "cli/commands/records.py: get ",
+    "cli/demo/commands.py: dev replay ",
+    "placement/wording.py: had already chosen ",
+)
 
 
 def test_no_target_is_interpolated_into_a_literal_command() -> None:
@@ -26,4 +31,4 @@ def test_no_target_is_interpolated_into_a_literal_command() -> None:
         if isinstance(part, ast.Constant) and (match := UNFINISHED.search(part.value))
         if not FLEET_WIDE.match(match[1])
     ]
-    assert [offender for offender in offenders if not offender.startswith(NOT_SUGGESTIONS)] == []
+    assert sorted(offender for offender in offenders if not offender.startswith(WITHOUT_TARGET)) == []

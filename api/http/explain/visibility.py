@@ -6,6 +6,7 @@ from typing import get_args
 
 from rmctl.api.http.presenters.report import Advice, Report, Row
 from rmctl.api.http.projects import SHARED_KINDS
+from rmctl.resources import commands
 from rmctl.resources.kinds.drain import DrainJobState
 from rmctl.resources.records.messages import ask_administrator
 from rmctl.resources.registry import kind_named
@@ -41,7 +42,7 @@ def permitted_step(command: str) -> str:
     """Return the command, its closest permitted equivalent, or a suggestion to ask an administrator to run it."""
     match command.split():
         case ["rmctl", "why", target] if _fleet_kind(target) in SHARED_KINDS:
-            return f"rmctl describe {target}"
+            return commands.command("describe", target)
         case ["rmctl", verb, target, *_] if verb in READ_VERBS and _fleet_kind(target) in SHARED_KINDS:
             return command
         case ["rmctl", verb, *words] if verb in FLEET_VERBS or [verb, *words] == ["resume", "server"]:

@@ -18,7 +18,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import job_references
+from rmctl.resources.kinds.job_references import job_references, reference_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template, TemplateSpec
@@ -86,6 +86,7 @@ def _read_peers(
 ) -> Peers:
     specs = (*bundle.spec.jobs, *templates.values())
     used = set(job_references(text for spec in specs for _, text in spec.texts_with_references()))
+    used |= {reference_of(key) for job in own for key in job.spec.peers}  # a held or surplus job has an older spec
     if not used:
         return Peers()
     jobs = {bundle.name: own}

@@ -241,12 +241,12 @@ def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str)
     version = (node_view and node_view.label(driver_label(PROCESS))) or ""  # "1" until an agent reports its version
     if builder.job.spec.image is not None or "." not in version or is_older(version, FIRST_VERSION_WITH_CHECK):
         return builder
-    record = next((record for record in _current_records(builder, CHECK) if record.target == node), None)
+    check = check_program(builder.job, node)
+    record = builder.view.effects.get(check.key)
     if record is not None and record.final:
         return builder
     checking = builder.deferring(cause, "Pulling", (record and record.error) or f"looking for its program on {node}")
-    check = check_program(builder.job, node)
-    return checking.adding(effects=() if check.key in builder.view.effects else (check,))
+    return checking.adding(effects=(check,) if record is None else ())
 
 
 def _ensure_image(
@@ -270,12 +270,13 @@ def _describe_pull(spec: JobSpec) -> str:
 
 
 def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:
-    """Return the current spec's pulls or program checks on the nodes that are still schedulable."""
+    """Return the current spec's pulls or program checks on the nodes that can still run the job."""
     return [
         record
         for record in builder.view.effects.values()
         if record.kind == kind and record.key.startswith(pull_key_prefix(builder.job))
-        if (node := builder.view.fleet.node(record.target)) is not None and not node.no_schedule
+        if (node := builder.view.fleet.node(record.target)) is not None
+        if builder.job.spec.node_service or not node.no_schedule
     ]
 
 

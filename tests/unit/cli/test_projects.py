@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
+from rmctl.cli.client.contexts import Context
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import READY, WaitTracker
 from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.errors import Stalled
 from rmctl.cli.views.summary import summary_from_condition
+from rmctl.resources.version import VERSION
 from tests.support.cli_objects import a_condition, a_job, a_node, a_running_job
 from tests.support.cli_runs import CliResult, Rmctl, at_terminal
 from tests.support.fake_api import FakeApi, Request, Response, presented
@@ -201,3 +203,18 @@ def test_a_suggested_command_includes_the_context_only_if_it_was_explicit(
     assert rmctl("start", "hello/web").err == "Next: rmctl get job/hello/primary/web -w\n"
     named = rmctl("start", "hello/web", "--context", "b").err
     assert named == "Next: rmctl --context b get job/hello/primary/web -w\n"
+
+
+@pytest.mark.parametrize(("flags", "added"), [((), ""), (("-n", "default"), "-n default ")])
+def test_a_current_servers_commands_are_changed_only_for_the_context(
+    api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], added: str
+) -> None:
+    monkeypatch.setattr("rmctl.cli.client.session.find_context", lambda _name: Context(project="team-b"))
+    report = {"sentence": "x", "sections": [], "next": ["rmctl logs hello/web", "rmctl -n team-c logs app/web"]}
+    for project in ("team-b", "default"):
+        path = f"{ROOT}/namespaces/{project}/jobs/hello.primary.web/why"
+        api.on(f"GET {path}", Response(report, headers={"Rmctl-Version": VERSION}))
+    assert rmctl("why", "job/hello/web", *flags).out.splitlines()[-2:] == [
+        f"Next: rmctl {added}logs hello/web",
+        "      rmctl -n team-c logs app/web",
+    ]
