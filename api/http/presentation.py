@@ -57,12 +57,15 @@ def read_unheard(tx: Tx, kind: str) -> unheard.Workloads:
 
 
 def doubted(document: Document, workloads: unheard.Workloads) -> Document:
-    """Return a workload as unknown if it is healthy but depends on an unheard node."""
+    """Return a workload as unknown if its state depends on an unheard node."""
     if not workloads:
         return document
     kind, metadata, status = document["kind"], document["metadata"], document.get("status") or {}
     node = workloads.get(Ref(kind, metadata["name"], metadata.get("namespace", "")))
-    if node is None or health.assess(kind, health.from_wire(status.get("conditions", ()))).status != "True":
+    if node is None:
+        return document
+    verdict = health.assess(kind, health.from_wire(status.get("conditions", ())))
+    if not unheard.is_in_doubt(kind, verdict.status, verdict.reason):
         return document
     conditions = [
         entry | unheard.doubt(kind, node) if entry["type"] in unheard.DOUBTED_CONDITIONS else entry

@@ -73,6 +73,12 @@ class UnixConnection(HTTPConnection):
             raise
 
 
+class ServerFacts:
+    """What the responses have revealed about the server. All connections of a session share one instance."""
+
+    is_older = False
+
+
 class Client:
     """A client for one server. Requests share a connection; each stream opens its own."""
 
@@ -87,7 +93,7 @@ class Client:
         self.address = address
         self.credentials = access
         self._connection: HTTPConnection | None = None
-        self.has_older_server = False
+        self.server = ServerFacts()
         self.outcome = ""  # the outcome of the last write, such as `unchanged`
         self.is_limited = False
         """True once the server has reported that the token is restricted to specific projects."""
@@ -368,7 +374,7 @@ class Client:
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.is_limited = "Rmctl-Limited" in response.headers
         server = response.headers.get(VERSION_HEADER)
-        self.has_older_server = server is None or is_older(server, VERSION)
+        self.server.is_older = server is None or is_older(server, VERSION)
         if server is not None and _major_version(server) != _major_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))
 

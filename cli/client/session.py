@@ -84,7 +84,7 @@ class Session:
         That is --context, and `-n default` if the context has another project. Older servers name no project at all.
         """
         chosen = project or self.project
-        is_unnamed = chosen == DEFAULT_PROJECT or ("client" in vars(self) and self.client.has_older_server)
+        is_unnamed = chosen == DEFAULT_PROJECT or ("client" in vars(self) and self.client.server.is_older)
         flag = self._project_flag(chosen) if is_unnamed else ""
         first, *commands = text.split(opening)
         for index, rest in enumerate(commands):

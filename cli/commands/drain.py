@@ -128,7 +128,7 @@ def evict(
         raise UsageError("--reason must not be empty; it is recorded in the audit log")
     evicted = [target.name for target in nodes(names)]
     body = {"nodes": evicted, "timeoutMs": 0, "force": True, "reason": reason}
-    affected = [(f"{job['job']} on {job['node']}") for job in _preview(session, body)["jobs"]]
+    affected = [(f"{_label(job['job'], job)} on {job['node']}") for job in _preview(session, body)["jobs"]]
     for line in affected:
         print_info(f"will terminate {line}")
     if not yes:
@@ -215,7 +215,7 @@ def _print_preview(preview: Document) -> None:
             f"would move to {job['target']}" if job["target"] else "would stay" if not job["fits"] else job["reason"]
         )
         detail = job["reason"] if job["target"] or not job["fits"] else ""
-        rows.append((str(job["node"]), str(job["job"]), f"{outcome}: {detail}" if detail else outcome))
+        rows.append((str(job["node"]), _label(job["job"], job), f"{outcome}: {detail}" if detail else outcome))
     out_lines(table_lines(rows))
     if not rows:
         out("no jobs would have to move")
@@ -225,7 +225,13 @@ def _print_preview(preview: Document) -> None:
 def _print_job_warnings(preview: Document) -> None:
     for job in preview["jobs"]:
         if job.get("warning"):
-            warn(f"{job['job']} {job['warning']}")
+            warn(f"{_label(job['job'], job)} {job['warning']}")
+
+
+def _label(name: str, job: Document) -> str:
+    """A node runs the jobs of several projects, whose names may collide."""
+    project = job.get("project", "default")
+    return name if project == "default" else f"{name} (project {project})"
 
 
 def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wait: bool) -> int:
@@ -303,8 +309,8 @@ def _report(progress: Progress, change: WatchChange) -> None:
     for job in status(document).get("jobs") or ():
         state = "left" if job["status"] == "moved" else job["status"]  # it may have completed, or been deleted
         line = job["reason"] if job.get("obstacle") in SELF_EXPLANATORY else f"{state}: {job['reason']}"
-        progress.update(str(job["jobId"]), line)
+        progress.update(_label(job["jobId"], job), line)
         if job["status"] in ("migrated", "moved", "terminated"):
-            progress.finish(str(job["jobId"]), line)
+            progress.finish(_label(job["jobId"], job), line)
     if message := ready(document).message:
         progress.update(f"drain/{metadata(document)['name']}", message)

@@ -260,6 +260,8 @@ def _since(text: str) -> dict[str, str]:
 
 def _find_timestamp(text: str, flag: str) -> float | None:
     """Return the Unix time, or None if the text is meant as a duration. Raises UsageError."""
+    if ":" in text and "-" not in text:
+        raise UsageError(f'{flag} "{text}": expected a duration such as 10m, or a time such as 2026-03-01T16:00:00Z')
     try:
         return timestamp(text) if text[:4].isdigit() and "-" in text else None
     except ValueError as error:

@@ -214,9 +214,9 @@ def _with_unheard(snapshot: StatusSnapshot, workloads: unheard.Workloads) -> Sta
 
 
 def doubted(entry: StatusEntry, workloads: unheard.Workloads) -> StatusEntry:
-    """Return the entry as unknown if it is healthy but depends on an unheard node."""
+    """Return the entry as unknown if its state depends on an unheard node."""
     node = workloads.get(Ref(entry.kind, entry.stored_name, entry.project))
-    if node is None or entry.ready != "True":
+    if node is None or not unheard.is_in_doubt(entry.kind, entry.ready, entry.reason):
         return entry
     status, reason, message = unheard.doubt(entry.kind, node).values()
     keys = tuple(

@@ -41,6 +41,8 @@ class MoveState(NamedTuple):
     late: bool = False
     abort: str = ""
     """The reason why the move should be aborted, if any."""
+    superseded: bool = False
+    """True if the job has a new spec, which must not wait for the target to become ready with the old one."""
 
 
 def has_had_turn(phase: MovePhase) -> bool:
@@ -69,7 +71,7 @@ def next_phase(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[
             return "done", ""
         if state.target == "over":
             return "lost", "the new instance ended before it was ready"
-        if state.late and _at_least(state.target, "runs"):
+        if (state.late or state.superseded) and _at_least(state.target, "runs"):
             return "done", NOT_READY
         return ("lost", "the new instance did not start in time") if state.late else (phase, "")
     return _before_commit(strategy, phase, state)

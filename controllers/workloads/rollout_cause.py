@@ -10,7 +10,14 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.spec_fields import Field, changed_fields, differs_only_in_secrets, entries, is_rolled
+from rmctl.controllers.workloads.spec_fields import (
+    Field,
+    changed_fields,
+    differs_only_in_secrets,
+    entries,
+    is_rolled,
+    jobs_wanted,
+)
 from rmctl.resources import conditions
 from rmctl.resources.defaults import merge_with_template
 from rmctl.resources.instants import latest
@@ -159,12 +166,19 @@ def _steps(revisions: Sequence[Revision]) -> Iterator[tuple[Revision, Revision, 
 
 
 def _change(owner: Owner, trail: Trail, template: str, writes: Sequence[_Write]) -> SpecChange:
+    """A scale-down that came with the failed version is reverted too. Keeping it would stop healthy surplus jobs."""
     revisions = trail.templates.get(template) if template else trail.own
     if revisions is None:  # an undo restores a deleted template
         return SpecChange(kind="template", name=template, restores=trail.last_good.templates[template])
     first, current = revisions[0].document, revisions[-1].document
-    fields = {field for write in writes for field in write.fields}
-    fields = {field for field in fields if not field.is_separable or is_rolled(field, first, current)}
+    fields = {
+        field
+        for write in writes
+        for field in write.fields
+        if not field.is_separable
+        or is_rolled(field, first, current)
+        or jobs_wanted(field, current) == jobs_wanted(field, write.revision.document) < jobs_wanted(field, first)
+    }
     return SpecChange(
         kind="template" if template else owner.ref.kind,
         name=template or owner.name,
@@ -193,3 +207,8 @@ def undo_targets(cause: RolloutCause, owner: Owner) -> tuple[Ref, ...]:
         return ()
     refs = [ref_of(change, owner) for change in cause.changes] + ([owner.ref] if cause.restart else [])
     return tuple(sorted(set(refs), key=lambda ref: (ref == owner.ref, ref)))
+
+
+def helpful_undo(cause: RolloutCause | None, owner: Owner) -> tuple[Ref, ...]:
+    """Like `undo_targets`, but empty unless a spec has changed. An undo does not restore the values of secrets."""
+    return () if cause is None or all(change.only_secrets for change in cause.changes) else undo_targets(cause, owner)

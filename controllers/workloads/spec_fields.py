@@ -45,7 +45,7 @@ class Field(NamedTuple):
 
     @property
     def is_separable(self) -> bool:
-        """Whether an undo keeps the field even if it was changed together with the version that failed."""
+        """Whether an undo may keep the field even if it was changed together with the version that failed."""
         return self.name == "count" if self.entry else not self.in_job and self.name in SCALE_AND_POLICY_FIELDS
 
 
@@ -74,6 +74,13 @@ def is_rolled(field: Field, *specs: Document) -> bool:
     if field.name == "count":
         return any(entries("", spec).get(field.entry, {}).get("gang") for spec in specs)
     return field.in_job or not field.name or field.name in ROLLED_FIELDS
+
+
+def jobs_wanted(field: Field, spec: Document) -> int:
+    """Return the factor that the field contributes to the number of jobs, which is 1 for most fields."""
+    if field.name == "resiliencePolicy":
+        return 1 if spec.get(field.name) is None else 2
+    return int(entries("", spec).get(field.entry, {}).get("count", 1)) if field.name == "count" else 1
 
 
 def reverted(current: Document, earlier: Document, fields: Collection[str]) -> Document:

@@ -93,7 +93,12 @@ def _ready_since(status: str) -> float:
     return 0.0
 
 
+def is_in_doubt(kind: str, status: str, reason: str) -> bool:
+    """Return True if only the node could confirm this Ready condition. Other problems stay visible."""
+    return status == "True" or (kind == "job" and reason in ("Starting", "NotReady"))
+
+
 def doubt(kind: str, node: str) -> dict[str, str]:
-    """Return the fields that replace those of a healthy workload's `DOUBTED_CONDITIONS`."""
+    """Return the fields that replace those of a workload's `DOUBTED_CONDITIONS`."""
     subject = "was running" if kind == "job" else "a job was running"
     return {"status": "Unknown", "reason": "NodeSilent", "message": f"{subject} on {node}, which {NOT_CONNECTED}"}

@@ -115,7 +115,7 @@ def test_a_log_is_followed_through_the_proxy(fleet):
         page.until("document.querySelector('.log pre').textContent.includes('it runs')")
         page.evaluate("document.querySelector('[name=timestamps]').click()")
         page.click(".find button")
-        assert re.fullmatch(r"[-\d]{10}T[:\d]{8}Z it runs\n", page.text(".log pre"))
+        assert re.fullmatch(r"[-\d]{10}T[:\d]{8}\.\d{3}Z it runs\n", page.text(".log pre"))
         assert "timestamps=1" in page.evaluate("document.querySelector('.log').dataset.follow")
         assert page.console_errors == []
 
@@ -175,6 +175,7 @@ def test_a_failed_release_is_handled_on_the_bundles_page(fleet):
         confirm()
         assert versions() == ["current", "current"]
         assert page.console_errors == []
+    assert fleet.rmctl("-n", "lab", "delete", "bundle/shop", "--wait").code == 0
 
 
 def test_a_jobs_page_graphs_its_usage_and_folds_internals_away(fleet):

@@ -217,7 +217,7 @@ def test_a_gpu_job_is_rescheduled_if_its_instance_boots_without_a_gpu(cloud):
     backoffs = until(lambda: get(fleet, "pool/cloud")["status"]["tiers"][0].get("backoff"))
     reason = f"{without_gpu} reported 0 of the 1 GPUs that the pool declares; check that its image has a GPU driver"
     assert [(backoff.get("zone") or None, backoff["reason"]) for backoff in backoffs] == [(None, reason)]
-    assert fleet.rmctl("apply", "-f", "-", stdin=manifest.replace("ami-12c6146b", "ami-1812bb61")).code == 0
+    assert fleet.rmctl("apply", "-f", "-", stdin=manifest.replace("ami-12c6146b", "ami-1812c061")).code == 0
     second = until(lambda: launched if len(launched := launches(site)) == 2 else [])[1]
     events = fleet.rmctl("events", "--for", "job/web/primary/app").out
     assert f"is leaving {without_gpu}: it has 0 gpu free, 1 needed" in events

@@ -430,7 +430,10 @@ def test_a_plan_stores_nothing(served):
         (
             b'{"documents": [{}], "x": 1}',
             400,
-            "unknown field x; valid fields: documents, fieldManager, force, dryRun, project, undoOnFailure, secrets",
+            (
+                "unknown field x; valid fields: documents, fieldManager, force, dryRun, project, undoOnFailure, "
+                "secrets, prune"
+            ),
         ),
     ],
 )

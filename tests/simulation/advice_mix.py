@@ -79,23 +79,26 @@ class AdviceMix(Mix):
 
     def _fail_a_release(self) -> None:
         good, template, parameters = self._versions(), deepcopy(self.template), deepcopy(self.web["parameters"])
-        restarted_at = self.spec.get("restartedAt")
+        restarted_at, good_count, count = self.spec.get("restartedAt"), self.web.get("count", 1), None
         breakages = (self._break_spec, self._break_template, self._break_image, self._break_spec_and_template)
         for _ in range(self.pick(1, 1, 2)):
             breakage = self.pick(*breakages)
             self.world.counts[f"with {breakage.__name__.strip('_')}"] += 1
             breakage()
-            if self.pick(True, False, False):
+            if count is None and self.pick(True, False, False):
                 self._change_unrelated()
+            elif breakage == self._break_spec and self.web.get("count", 1) == good_count > 1 and self.pick(True, False):
+                count, self.web["count"] = good_count, good_count - 1  # the undo must take the surplus job back
             self._apply(TEMPLATE, self.owner)
             self._await(self._is_halted, "halt")
-        if self.pick(True, False, False):
+        if count is None and self.pick(True, False, False):
             self._change_unrelated()
             self._apply(self.owner)
             self._await(self._is_halted, "stay halted")
         protected = list(self._untouched(good))
         self._follow_advice()
         self.template, self.web["parameters"] = template, parameters
+        self.web |= {} if count is None else {"count": count}
         self.spec.pop("restartedAt", None)
         self.spec |= {} if restarted_at is None else {"restartedAt": restarted_at}
         self._await(partial(self._is_restored, protected), "recover after the suggested command")

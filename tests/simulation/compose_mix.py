@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.resources.kinds.job import Job
 from tests.simulation import compose_features
 from tests.simulation.dependency_laws import DependencyLaws
 from tests.simulation.laws import Laws
@@ -13,3 +14,8 @@ COMPOSE_LAWS: tuple[type[Laws], ...] = (DependencyLaws, PrivateNetworkLaws, Star
 
 class ComposeMix(Mix):
     features = compose_features
+
+    def fit_elsewhere(self, jobs: list[Job]) -> bool:
+        """Two replicas that each need their own node with the permission may leave no third one."""
+        is_cornered = {"private", "permission"} <= self.traits and any(job.spec.role == "backup" for job in jobs)
+        return not is_cornered and super().fit_elsewhere(jobs)

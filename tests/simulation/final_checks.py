@@ -116,7 +116,7 @@ class FinalChecks:
                 decision = self._decision(tx, server, stored)
                 if machines_of(decision):
                     continue  # no event signals that cloud capacity is back, so the job polls
-                if _waits_for_reservation(decision):
+                if _waits_for_another_resource(decision):
                     continue  # a reconcile would not give it a node
                 if _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
@@ -254,10 +254,10 @@ def _would_change(tx: Tx, resource: AnyResource, decision: Decision) -> bool:
     return bool(changes) or (ready is not None and ready.reason != _reason(resource))
 
 
-def _waits_for_reservation(decision: Decision) -> bool:
+def _waits_for_another_resource(decision: Decision) -> bool:
     status = decision.status
     ready = None if status is None or isinstance(status, Unchanged) else conditions.find(status.conditions, "Ready")
-    return ready is not None and ready.reason == "WaitingForReservation"
+    return ready is not None and (ready.reason == "WaitingForReservation" or "for the primary replica" in ready.message)
 
 
 def queue_row(tx: Tx, resource: AnyResource) -> object | None:

@@ -38,7 +38,8 @@ def check_deletion(world: World, job: Job) -> None:
     world.counts["deletions to make room" if is_making_room else "deletions of ready jobs"] += 1
     if len(ready) < len(remaining) - (bundle.spec.update.max_unavailable if is_making_room else 0):
         world.fail(f"{job.ref} is deleted, which leaves {ready} ready for {[other.name for other in remaining]}")
-    outdated = [other.name for other in remaining if other.status.run_fingerprint != run_fingerprint(other.spec)]
+    reconciled = [other for other in remaining if other.status.run_fingerprint]  # a new job has no old version
+    outdated = [other.name for other in reconciled if other.status.run_fingerprint != run_fingerprint(other.spec)]
     if outdated and not (is_making_room or bundle.status.rollout.promoted) and _is_updating(bundle, job):
         world.fail(f"{job.ref} is deleted before {outdated} have passed")
 

@@ -11,15 +11,17 @@ import pytest
 from rmctl.api.http import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations.undo import UndoRequest, guard_document, result_of, undo_all
+from rmctl.api.http.presenters.job import next_steps
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
 from rmctl.api.http.undo_guarding import guard_batch
+from rmctl.controllers.fleet import drains
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import resources
-from rmctl.store.specs import managed_fields
+from rmctl.store.specs import generations, managed_fields
 from tests.simulation import stories, undoing
 from tests.simulation.machine import BROKEN
 from tests.simulation.profiles import Profile
@@ -149,6 +151,7 @@ def test_undoing_a_bundle_reverts_the_template_that_broke_it_and_keeps_the_count
     user.apply({SHOP: shop(3)}, "Stalled")
     assert user.advice().startswith("Apply a fix, roll back with `rmctl undo template/web`, or continue")
     assert user.advice(TEMPLATE) == "Apply a fix, or roll back with `rmctl undo template/web`"
+    assert generations.problem(user.get(SHOP)).startswith("halted by another change: shop/primary/web")
     (item,) = user.recovers(partial(user.undo, SHOP))
     assert (item["kind"], user.get(TEMPLATE).document, user.get(SHOP).document) == ("template", GOOD, shop(3))
 
@@ -211,6 +214,48 @@ def test_undo_skips_two_broken_versions_and_keeps_unrelated_changes_and_their_ow
     assert item["keptFields"] == ["jobs[cache]", "jobs[web].count", "jobs[web].stopGraceSeconds", "priority"]
     with user.world.committed() as tx:
         assert managed_fields.everything(tx, resources.get(tx, SHOP).uid)["rmctl"]["spec"]["priority"] == 7
+
+
+@pytest.mark.parametrize("good", [shop(4, **GOOD), shop(2, spec={"resiliencePolicy": {}}, **GOOD)])
+@story
+def test_undo_reverts_a_scale_down_that_came_with_the_failed_version(user: User, good: Any) -> None:
+    user.apply({SHOP: good})
+    user.apply({SHOP: shop(2, **BAD)}, "Stalled")
+    user.undo(SHOP)
+    assert user.get(SHOP).document == good
+
+
+@pytest.mark.parametrize("broken", [4, 3])
+@story
+def test_undo_keeps_a_separate_scale_down(user: User, broken: int) -> None:
+    user.apply({SHOP: shop(4, **GOOD)})
+    user.apply({SHOP: shop(broken, **BAD)}, "Stalled")
+    user.apply({SHOP: shop(2, **BAD)}, "Stalled")
+    user.undo(SHOP)
+    assert user.get(SHOP).document == shop(2, **GOOD)
+
+
+@story
+def test_the_job_that_has_halted_a_rollout_suggests_the_undo(user: User) -> None:
+    user.apply({SHOP: shop(**GOOD)})
+    user.apply({SHOP: shop(**BAD)}, "Stalled")
+    assert not generations.problem(user.get(SHOP)).startswith("halted by another change")
+    with user.world.committed() as tx:
+        failed, healthy = (next_steps(tx, job)[-1] for job in resources.list_all(tx, "job"))
+    assert failed == "rmctl undo bundle/shop   # this job has halted the rollout"
+    assert healthy == "rmctl logs shop/primary/web-2 -f"
+
+
+@story
+def test_an_undo_does_not_wait_for_a_moving_job_to_become_ready_with_the_failed_version(user: User) -> None:
+    update, job = {"update": {"readyTimeoutSeconds": 5}}, Ref("job", "shop.primary.web", "default")
+    user.apply({SHOP: shop(spec=update)})
+    user.apply({SHOP: shop(spec=update, parameters={"unready": 1000})}, "Stalled")
+    source = user.get(job).status.node
+    user.write(lambda tx: drains.request(tx, source, {}))
+    stories.until(user.world, 30, lambda: (move := user.get(job).status.move) and move.phase == "startingTarget")
+    user.undo(SHOP)
+    stories.until(user.world, 4, lambda: "web" in user.ready())
 
 
 @story

@@ -10,6 +10,7 @@ from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.messages import retry_command
+from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.durations import format_duration
@@ -21,6 +22,7 @@ from rmctl.resources.kinds.job_entry import LOOPBACK
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.migration import Migration
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.quantities import KIB, format_bytes, format_requirements
@@ -419,6 +421,10 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         and (ready is None or ready.status != "True")
     ):
         return (command("describe", node.ref), node_data.mark_lost_command(tx, node.name))
+    return _steps_for_halt(tx, job) or _steps_for_reason(tx, job)
+
+
+def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
     stalled = conditions.find(job.status.conditions, "Stalled")
     if stalled is not None and stalled.status == "True" and stalled.reason == "InvalidSpec":
         return (command("edit", job.belongs_to), _restart_command(tx, job))
@@ -452,6 +458,19 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             return (command("start", Name(job.ref)),)
         case _:
             return (command("logs", Name(job.ref), "-f"),) if job.status.node else (command("describe", job.ref),)
+
+
+def _steps_for_halt(tx: Tx, job: Job) -> tuple[str, ...]:
+    """Suggest an undo if the job has halted its owner's rollout, which a restart would not resume."""
+    owner = resources.find(tx, job.belongs_to)
+    if not isinstance(owner, Bundle | NodeService):
+        return ()
+    halt, cause = owner.status.rollout.halt, owner.status.rollout.cause
+    if halt is None or halt.job != job.name or not (targets := helpful_undo(cause, owner)):
+        return ()
+    previous = ("--previous",) if job.status.last_exit is not None and job.status.phase != "running" else ()
+    logs = (command("logs", Name(job.ref), *previous),) if job.status.ever_ran and not job.status.kept else ()
+    return (*logs, f"{command('undo', *targets)}   # this job has halted the rollout")
 
 
 def _restart_command(tx: Tx, job: Job) -> str:

@@ -21,7 +21,7 @@ def counted_entries(bundle: Bundle) -> tuple[JobEntry, ...]:
 
 def member_counts(bundle: Bundle, jobs: Sequence[Job]) -> dict[str, MemberCounts]:
     """Return the desired and ready counts per entry, across both the primary and the backup."""
-    ready = [job.spec.entry for job in jobs if is_serving(job) and is_ready(job)]
+    ready = [job.spec.entry for job in jobs if is_serving(job) and (is_ready(job) or job.status.kept)]
     replicas = bundle.spec.replica_count
     return {
         entry.job_name: MemberCounts(wanted=entry.count * replicas, ready=ready.count(entry.job_name))

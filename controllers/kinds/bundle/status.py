@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.one_offs import keeps_result
-from rmctl.controllers.workloads.rollout_cause import undo_targets
+from rmctl.controllers.workloads.rollout_cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
@@ -248,10 +248,8 @@ def stalled_condition(
 
 def _undo_advice(bundle: Bundle, plan: RolloutPlan) -> str:
     """Return a sentence to append to a job's problem, if a change that can be undone has led to it."""
-    cause = plan.rollout.cause if plan.failed else None
-    if cause is None or all(change.only_secrets for change in cause.changes) or not undo_targets(cause, bundle):
-        return ""
-    return f". To roll back instead, run {quoted('undo', *undo_targets(cause, bundle))}"
+    targets = helpful_undo(plan.rollout.cause, bundle) if plan.failed else ()
+    return f". To roll back instead, run {quoted('undo', *targets)}" if targets else ""
 
 
 def _describe_counts(job_counts: JobCounts, exited: int) -> str:

@@ -195,7 +195,7 @@ def _crash_looping(
         if last is not None and started is not None:
             limit = MAX_RECOVERY_SECONDS[: failures - 1][-1]
             until = started + min(last.ran_seconds + RECOVERY_MARGIN_SECONDS, limit)
-            recovers_at = until if now < until <= now + limit else None  # the clock may have been set back
+            recovers_at = until if now < until <= now + 2 * limit else None  # the node's clock may be far ahead
         looping = recovers_at is not None
     exit_ = "" if last is None else f", most recently: {exit_status(last.code, last.signal)}"
     reason = "RepeatedExit" if looping else "Running"

@@ -19,9 +19,13 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
     so it can be stopped, updated or drained.
     """
     move = move_record.current_move(builder)
-    if not builder.view.replica_dependencies or move.phase != "startingTarget" or move.strategy != "stopThenStart":
+    if move.phase != "startingTarget" or move.strategy != "stopThenStart":
         return builder
     if builder.job.deleting or instances.parse_id(builder.wanted).begin_key in builder.view.effects:
+        return builder
+    if builder.status.shares_replica and not builder.job.spec.shares_replica:  # it no longer knows whom to wait for
+        return _discard_target(builder)
+    if not builder.view.replica_dependencies:
         return builder
     node = move.target_node or ""
     awaited = find_awaited(builder, node)
@@ -32,6 +36,10 @@ def pace_move(builder: DecisionBuilder) -> DecisionBuilder:
             return builder
         if _is_arriving(awaited, node):
             return move_record.restart_timeout(builder)
+    return _discard_target(builder)
+
+
+def _discard_target(builder: DecisionBuilder) -> DecisionBuilder:
     return move_record.end(builder, "done", NOT_READY).with_status(attempt=builder.status.next_attempt)
 
 

@@ -271,6 +271,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         booting=_is_booting(builder, move),
         late=move_record.is_timed_out(move, builder.now),
         abort=_handover_refusal(builder, move) or ("" if follows else _abort_reason(builder, move)),
+        superseded=builder.outdated,
     )
 
 

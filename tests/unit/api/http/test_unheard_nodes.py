@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -126,6 +127,17 @@ def test_a_restart_writes_no_workload_and_gives_alerts_nothing_to_report(stage: 
     stage.connect().after(6)
     with stage.store.read() as tx:
         assert [change.ref for change in changes.since(tx, revision)] == [NODE, NODE]
+
+
+def test_a_job_that_was_not_ready_is_unknown_too_and_its_alert_stays(stage: Stage) -> None:
+    def problems() -> Any:
+        return stage.store.write(lambda tx: StatusIndex().read(tx).alertable(None))
+
+    stage.instances = tuple(replace(instance, ready=False) for instance in stage.instances)
+    stage.connect().after(6)
+    before = problems()
+    assert stage.verdict(JOB) == ("False", "NotReady")
+    assert (stage.start_server().verdict(JOB), problems()) == (UNKNOWN, before)
 
 
 def test_an_unheard_node_can_be_declared_lost(stage: Stage) -> None:
