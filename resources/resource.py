@@ -40,6 +40,10 @@ class Status(Frozen):
     conditions: Annotated[tuple[Condition, ...], Field(json_schema_extra=merged_by("type"))] = ()
     """The resource's conditions. Every kind reports `Ready`."""
 
+    def is_bystander(self, generation: int) -> bool:  # noqa: ARG002
+        """Return True if the resource is failing because of a change other than this generation."""
+        return False
+
 
 class Unchanged(Enum):
     """A sentinel that leaves the stored status unchanged."""

@@ -223,6 +223,9 @@ class BundleStatus(Status):
     delete_at: Instant | None = None
     """When the bundle will be deleted because of `deleteAfterSeconds`."""
 
+    def is_bystander(self, generation: int) -> bool:
+        return self.rollout.is_bystander(generation)
+
 
 class Bundle(Resource[BundleSpec, BundleStatus]):
     """A bundle resource."""

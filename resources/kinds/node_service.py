@@ -172,6 +172,9 @@ class NodeServiceStatus(Status):
     """The resources that the job uses on each node, with its template applied. Nodes set them aside for the service.
     Unset until the first reconcile."""
 
+    def is_bystander(self, generation: int) -> bool:
+        return self.rollout.is_bystander(generation)
+
 
 class NodeService(Resource[NodeServiceSpec, NodeServiceStatus]):
     """A node service resource."""

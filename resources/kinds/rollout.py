@@ -159,6 +159,15 @@ class RolloutProgress(Frozen):
     def is_active(self) -> bool:
         return bool(self.groups)
 
+    def is_bystander(self, generation: int) -> bool:
+        """Return True if the rollout has halted, and this generation of its owner is not among the causes."""
+        if self.halt is None or self.cause is None:
+            return False
+        written = [change.generations for change in self.cause.changes if change.kind != "template"]
+        if self.cause.restart is not None:
+            written.append(self.cause.restart.generations)
+        return not any(generation in numbers for numbers in written)
+
     @property
     def is_paused(self) -> bool:
         """Whether the rollout is waiting for `rmctl promote` after a canary."""

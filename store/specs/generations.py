@@ -12,8 +12,6 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin, Revision
@@ -168,16 +166,9 @@ def problem(resource: AnyResource) -> str:
     obstacle = _find_obstacle(resource)
     if obstacle is None:
         return ""
-    return f"halted by another change: {obstacle.message}" if _is_bystander(resource) else obstacle.message
-
-
-def _is_bystander(resource: AnyResource) -> bool:
-    """Return True if the resource's rollout has halted, and its current generation is not among the causes."""
-    rollout = resource.status.rollout if isinstance(resource, Bundle | NodeService) else None
-    if rollout is None or rollout.halt is None or (cause := rollout.cause) is None:
-        return False
-    writes = [*(change for change in cause.changes if change.kind != "template"), *filter(None, [cause.restart])]
-    return all(resource.generation not in write.generations for write in writes)
+    if resource.status.is_bystander(resource.generation):
+        return f"halted by another change: {obstacle.message}"
+    return obstacle.message
 
 
 def _find_obstacle(resource: AnyResource) -> conditions.Condition | None:

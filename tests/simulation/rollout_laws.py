@@ -118,6 +118,7 @@ class RolloutLaws:
             if (release := self._releases.get(other.uid)) is not None and release.version == version
             if same_group(job, other) and _is_service(other) and _is_wanted(owner, other)
             if not other.spec.node_service or self._world.watcher.is_responsive(other.spec.job_name)
+            if not other.spec.node_service or other.spec.job_name not in self._world.watcher.terminating
         }.values()
         if owner.status.rollout.promoted and owner.status.observed_generation == owner.generation:
             return

@@ -79,6 +79,7 @@ class Watcher:
         self._exits: dict[str, tuple[str | None, int | None]] = {}
         self._observed: dict[str, int] = {}
         self._phases: dict[str, str] = {}
+        self.terminating: set[str] = set()
         self._phase_changed_at: dict[str, float] = {}
         self._reserved_at: dict[str, float] = {}
         self._declared_lost_at: dict[str, frozenset[str]] = {}
@@ -209,6 +210,8 @@ class Watcher:
                 phase, before = resource.status.phase, self._phases.get(resource.name)
                 (self._declared_lost.add if resource.status.given_up else self._declared_lost.discard)(resource.name)
                 (self._announced.add if is_reclaimed(resource) else self._announced.discard)(resource.name)
+                is_terminating = any(entry.reason == "terminating" for entry in resource.status.no_schedule)
+                (self.terminating.add if is_terminating else self.terminating.discard)(resource.name)
                 if resource.status.given_up:
                     self._release_moves_from(resource.name)
                 if phase == "lost" or resource.status.given_up:
