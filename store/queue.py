@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from sqlalchemy import Double, Row, bindparam, case, delete, func, literal_column, or_, select, tuple_, update
+from sqlalchemy import Double, Integer, Row, bindparam, case, delete, func, literal_column, or_, select, tuple_, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.names import Ref
@@ -38,6 +38,12 @@ MAX_CONFLICT_RETRIES = 5
 """The number of consecutive conflicts that are retried immediately. Further conflicts count as errors."""
 MAIN, DEFINED, BULK = 0, 1, 2
 """Queue lanes for built-in kinds, custom kinds, and the keys of a large apply."""
+RETRY, CHANGED = 3, 4
+"""Parts of the DEFINED lane: keys whose last attempt failed, and resources that were just applied or deleted.
+
+An enqueue never moves a custom kind's key to a lower number, so only a change takes a key out of RETRY.
+"""
+DEFINED_LANES = (CHANGED, DEFINED, RETRY)
 BULK_AFTER = 32
 """An apply is large once its transaction has written more resources than this."""
 BULK_KINDS = frozenset(kind.name for kind in KINDS if kind.bulk_lane)
@@ -70,13 +76,18 @@ class QueueClaim(NamedTuple):
     token: str | None = None
     """Proves ownership of the lease; the store only has its hash. None if the open transaction holds the claim."""
     expires_at: float = math.inf
+    lane: int = MAIN
 
 
 class Skip(NamedTuple):
     """Kinds and keys that the caller cannot reconcile at the moment."""
 
     kinds: Collection[str]
-    refs: Collection[Ref]
+    refs: Collection[Ref] = ()
+
+
+Skips = Mapping[int, Skip]
+"""What to skip in each lane."""
 
 
 _key = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n"))
@@ -95,6 +106,7 @@ _insert = insert(table).values(
 )
 _new = _insert.excluded
 _zero, _one, _failing = (literal_column(str(number), Double) for number in (0, 1, MIN_RETRY_SECONDS))
+_bulk, _defined, _changed = (literal_column(str(lane)) for lane in (BULK, DEFINED, CHANGED))
 _requested_at = case(
     (table.c.errors == _zero, _new.available_at),
     else_=func.max(_new.available_at, func.coalesce(table.c.last_run_at, _zero) + _failing),
@@ -106,7 +118,10 @@ _enqueue = prepared(  # the conflict clause uses literals, not parameters, so th
             "available_at": func.min(table.c.available_at, _requested_at),
             "sequence": case((_requested_at < table.c.available_at, _new.sequence), else_=table.c.sequence),
             "wakes": table.c.wakes + _one,
-            "lane": func.min(table.c.lane, _new.lane),
+            "lane": case(
+                (_new.lane.in_([_zero, _bulk]), func.min(table.c.lane, _new.lane)),
+                else_=func.max(table.c.lane, _new.lane),
+            ),
         },
     )
 )
@@ -134,6 +149,7 @@ _lease = prepared(
         claimed_wakes=table.c.wakes,
         last_run_at=bindparam("now"),
         server=bindparam("by"),
+        lane=case((table.c.lane == _changed, _defined), else_=table.c.lane),  # to detect a change during the claim
     )
 )
 _unleased = {"token_hash": None, "expires_at": None, "claimed_wakes": None}
@@ -159,7 +175,7 @@ _release = prepared(
     .where(*_claimed)
     .values(
         **_unleased,
-        lane=bindparam("to"),
+        lane=case((table.c.lane == _changed, _changed), else_=bindparam("to", type_=Integer)),
         errors=bindparam("e"),
         conflicts=bindparam("c"),
         available_at=bindparam("at"),
@@ -191,17 +207,23 @@ def enqueue(tx: Tx, ref: Ref, at: float | None = None, *, lane: int | None = Non
 def enqueue_applied(tx: Tx, ref: Ref) -> None:
     """Enqueue a new or changed resource. In a large apply, kinds that set `bulk_lane` go to the bulk lane."""
     is_bulk = ref.kind in BULK_KINDS and RESOURCES.count_writes(tx) > BULK_AFTER
-    enqueue(tx, ref, lane=BULK if is_bulk else None)
+    enqueue(tx, ref, lane=BULK if is_bulk else lane_of_change(ref))
 
 
 def lane_of(ref: Ref) -> int:
     return MAIN if ref.kind in BUILT_IN else DEFINED
 
 
+def lane_of_change(ref: Ref) -> int:
+    return MAIN if ref.kind in BUILT_IN else CHANGED
+
+
 def claim(
-    tx: Tx, lane: int, limit: int, backoff: Backoff, *, lease: Lease | None = None, skip: Skip | None = None
+    tx: Tx, lane: int, limit: int, backoff: Backoff, *, lease: Lease | None = None, skip: Skips | None = None
 ) -> Iterator[QueueClaim]:
     """Claim up to `limit` ready keys, ordered by ready time minus head start, and then by enqueue order.
+
+    DEFINED includes RETRY and CHANGED, and the keys in CHANGED go first.
 
     Each key is claimed when the iterator reaches it, so its claim covers the enqueues of earlier reconciles in the
     batch. A claim without a lease writes nothing, and must be ended in this transaction. A key whose lease has expired
@@ -222,13 +244,12 @@ def claim(
             if row.expires_at <= tx.now:
                 _revoke_lease(tx, ref, row, backoff)
             continue
-        held = QueueClaim(
-            ref, row.lease_generation, tracked.setdefault(ref, row.wakes), row.errors, row.conflicts, tx.now
-        )
+        wakes = tracked.setdefault(ref, row.wakes)
+        held = QueueClaim(ref, row.lease_generation, wakes, row.errors, row.conflicts, tx.now, lane=row.lane)
         yield held if lease is None else _grant_lease(tx, held, lease)
 
 
-def _list_ready(tx: Tx, lane: int, limit: int, skip: Skip | None) -> list[Row[Any]]:
+def _list_ready(tx: Tx, lane: int, limit: int, skip: Skips | None) -> list[Row[Any]]:
     """List ready keys. Keys with a head start only need a separate query if the first batch is full."""
     if lane == BULK and tx.is_pipelining and next_due(tx, BULK) is None:  # usually prefetched
         return []
@@ -236,16 +257,23 @@ def _list_ready(tx: Tx, lane: int, limit: int, skip: Skip | None) -> list[Row[An
         tx.prefetch(_next_due, {"lane": BULK})
         tx.prefetch(_next_due, {"lane": MAIN})
     values = {"now": tx.now, "limit": limit, "lane": lane}
-    rows: list[Row[Any]] = tx.execute(_excluding(_ready, skip), values).all()
+    rows = [row for result in _query_lanes(tx, _ready, values, skip) for row in result.all()]
     if lane == MAIN and len(rows) == limit:
-        urgent = tx.execute(_excluding(_urgent, skip), values).all()
+        urgent = tx.execute(_urgent, values).all()
         rows += [row for row in urgent if row not in rows]
     rows.sort(key=lambda row: (row.available_at - HEAD_STARTS.get(row.kind, 0.0), row.sequence))
+    rows.sort(key=lambda row: row.lane != CHANGED)
     return rows[:limit]
 
 
+def _query_lanes(tx: Tx, query: Statement, values: dict[str, Any], skip: Skips | None) -> Iterator[Any]:
+    """Run a query once for each part of a lane, so that it can read the index in order."""
+    for lane in DEFINED_LANES if values["lane"] == DEFINED else (values["lane"],):
+        yield tx.execute(_excluding(query, skip.get(lane) if skip else None), {**values, "lane": lane})
+
+
 def _excluding(query: Statement, skip: Skip | None) -> Any:
-    if skip is None:
+    if skip is None or not any(skip):
         return query
     narrowed = query.element.where(table.c.kind.not_in(sorted(skip.kinds)))  # type: ignore[attr-defined]
     keys = [(ref.kind, ref.project, ref.name) for ref in skip.refs]
@@ -326,7 +354,8 @@ def release(tx: Tx, claim: QueueClaim) -> None:
 def _end_claim(tx: Tx, claim: QueueClaim, *, at: float, errors: int, conflicts: int) -> None:
     ran_at = claim.claimed_at if claim.token is None else None  # already recorded when a lease is granted
     values = {"at": at, "s": next(tx.buffer.sequence), "e": errors, "c": conflicts, "ran": ran_at}
-    values |= _claim_values(tx, claim) | {"to": lane_of(claim.ref)}
+    lane = lane_of(claim.ref)
+    values |= _claim_values(tx, claim) | {"to": RETRY if errors and lane == DEFINED else lane}
     if not tx.defer(_release, values, certain=_tracked_wakes(tx, claim) is not None):
         raise ClaimLost(claim.ref)
     tx.buffer.numbers.pop(claim.ref, None)
@@ -353,22 +382,33 @@ def remove(tx: Tx, ref: Ref) -> None:
     tx.defer(_remove, _key_values(ref))
 
 
-def next_due(tx: Tx, lane: int = MAIN, skip: Skip | None = None) -> float | None:
+def next_due(tx: Tx, lane: int = MAIN, skip: Skips | None = None) -> float | None:
     """Return when the lane's next unclaimed key is ready, in Unix seconds. Ignores upcoming lease expiries."""
     if lane == BULK:  # the reconcile loop asks for both
         tx.prefetch(_next_due, {"lane": MAIN})
-    at: float | None = tx.execute(_excluding(_next_due, skip), {"lane": lane}).scalar_one_or_none()
-    return at
+    times = [result.scalar_one_or_none() for result in _query_lanes(tx, _next_due, {"lane": lane}, skip)]
+    return min((at for at in times if at is not None), default=None)
+
+
+def find(tx: Tx, ref: Ref) -> Row[Any] | None:
+    row: Row[Any] | None = tx.execute(_row, _key_values(ref)).first()
+    return row
+
+
+def count_running(tx: Tx) -> int:
+    """Return the number of custom resources that are being reconciled, on all servers."""
+    running = select(func.count()).where(table.c.lane.in_(DEFINED_LANES), table.c.expires_at > tx.now)
+    return int(tx.execute(running).scalar_one())
 
 
 def is_due_by(tx: Tx, ref: Ref, at: float) -> bool:
-    row = tx.execute(_row, _key_values(ref)).first()
+    row = find(tx, ref)
     return row is not None and row.available_at <= at
 
 
 def count_bulk_with(tx: Tx, ref: Ref) -> int:
     """Return the length of the bulk lane if this key is in it, otherwise 0."""
-    row = tx.execute(_row, _key_values(ref)).first()
+    row = find(tx, ref)
     if row is None or row.lane != BULK:
         return 0
     return int(tx.execute(select(func.count()).where(table.c.lane == BULK)).scalar_one())

@@ -300,7 +300,7 @@ def request_deletion(tx: Tx, resource: AnyResource) -> AnyResource | None:
     stored = _mark_deleted(tx, resource)
     if remove_if_free(tx, stored):
         return None
-    queue.enqueue(tx, resource.ref)
+    queue.enqueue(tx, resource.ref, lane=queue.lane_of_change(resource.ref))
     return stored
 
 

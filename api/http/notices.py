@@ -1,4 +1,4 @@
-"""Notices that tell users the server is paused, or that bundles are queued behind a large apply.
+"""Notices that tell users the server is paused, or that a resource is waiting in the work queue.
 
 They appear in Warning response headers, in `rmctl why` and in the web UI.
 """
@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from rmctl.api.http.summary import counted
 from rmctl.resources.commands import quoted
+from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import pauses, queue
 from rmctl.store.db.transaction import Tx
 
 RESUME = "rmctl resume server"
+MIN_WAIT_SECONDS = 1.0
 
 
 def pause_notice(tx: Tx) -> str:
@@ -29,6 +31,24 @@ def pause_warnings(tx: Tx) -> tuple[str, ...]:
     """Return the pause notice as a warning, with a lowercase first letter."""
     notice = pause_notice(tx)
     return (notice[0].lower() + notice[1:],) if notice else ()
+
+
+def worker_notice(tx: Tx, ref: Ref) -> str:
+    """Return a notice if a custom resource has been waiting for a worker or for its reconcile, otherwise ""."""
+    row = queue.find(tx, ref) if queue.lane_of(ref) == queue.DEFINED else None
+    if row is None:
+        return ""
+    is_running = row.expires_at is not None and row.expires_at > tx.now
+    seconds = tx.now - (row.last_run_at if is_running else row.available_at)
+    if seconds < MIN_WAIT_SECONDS:
+        return ""
+    if is_running:
+        return f"Its reconcile has been running for {format_duration(seconds)}."
+    running = counted(queue.count_running(tx), "reconcile of a custom kind is", "reconciles of custom kinds are")
+    subject = "Its retry" if row.lane == queue.RETRY else "It"
+    return (
+        f"{subject} has been waiting {format_duration(seconds)} for a worker (definitions.workers): {running} running."
+    )
 
 
 def bulk_apply_notice(tx: Tx, ref: Ref) -> str:

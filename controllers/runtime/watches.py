@@ -15,10 +15,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, get_args
 
+from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store import listing, queue, referrers
 from rmctl.store.db.transaction import Tx, Write
+from rmctl.store.maintenance import removal
 
 AnyResource = Resource[Any, Any]
 R = TypeVar("R", bound=AnyResource)
@@ -96,6 +98,8 @@ class ControllerWatches:
             hooks.spec(tx, resource)
         elif write == "removal" and hooks.removal is not None:
             hooks.removal(tx, resource)
+        elif isinstance(resource, Defined) and resource.deleting and before is not None and not before.deleting:
+            removal.cancel_runs(tx, resource)
         for watcher, watch in self._watches.get((type(resource), write), ()):
             if watch.when is None or before is None or watch.when(before, resource):
                 for ref in listing.list_refs(tx, watcher) if watch.keys is None else watch.keys(tx, resource):

@@ -1,4 +1,4 @@
-"""Forced deletion, and garbage collection of orphans (resources whose owner no longer exists)."""
+"""Cleanup on deletion: cancelled runs, forced removal, and orphans (resources whose owner no longer exists)."""
 
 from __future__ import annotations
 
@@ -7,16 +7,24 @@ from typing import Any
 from sqlalchemy import select
 
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.resources.resource import Resource
-from rmctl.store import events, nodes, resources
+from rmctl.store import events, nodes, resources, workflow_runs
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
 
+def cancel_runs(tx: Tx, resource: Resource[Any, Any]) -> None:
+    for run in workflow_runs.list_of(tx, resource.uid):
+        if run.state in ACTIVE:
+            workflow_runs.cancel(tx, run, f"{resource.ref} is being deleted")
+
+
 def remove(tx: Tx, resource: Resource[Any, Any]) -> None:
     """Delete a resource that has no children or open effects. Running instances are retained for the audit to find."""
     alive = [instance for instance in nodes.list_instances(tx, uid=resource.uid) if instance.alive]
+    cancel_runs(tx, resource)  # an earlier deletion may have started cleanup runs
     resources.drop_finalizers(tx, resource)
     for instance in alive:
         nodes.put_instance(tx, instance)

@@ -82,7 +82,7 @@ def post(served: ApiServer, name: str, body: bytes, headers: Mapping[str, str | 
 @pytest.mark.parametrize(("name", "sign"), [("standard", standard), ("github", github)])
 def test_a_signed_delivery_enqueues_its_key_and_duplicates_are_ignored(served: ApiServer, name: str, sign: Any) -> None:
     body = json.dumps(PAYLOAD).encode()
-    headers = sign(body)
+    headers = {**sign(body), "x-github-delivery": "1"}
     before = generation(served)
     assert [post(served, name, body, headers).status_code for _ in range(3)] == [202] * 3
     assert (enqueue_count(served), generation(served)) == (1, before)
@@ -91,6 +91,16 @@ def test_a_signed_delivery_enqueues_its_key_and_duplicates_are_ignored(served: A
     assert [(event.type, event.count) for event in recorded if event.type == "WebhookReceived"] == [
         ("WebhookReceived", 1)
     ]
+
+
+@pytest.mark.req("T53")
+def test_a_new_delivery_enqueues_its_key_even_if_the_body_repeats(served: ApiServer) -> None:
+    body = json.dumps(PAYLOAD).encode()
+    for id_ in "12":
+        post(served, "standard", body, standard(body, id_=id_))
+        post(served, "github", body, {**github(body), "x-github-delivery": id_})
+        post(served, "github", body, github(body))
+    assert enqueue_count(served) == 6
 
 
 def generation(served: ApiServer) -> int:

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.explain.visibility import for_limited_caller
-from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice
+from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice, worker_notice
 from rmctl.api.http.presentation import as_shown, with_live_status
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
@@ -69,6 +69,8 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     details = (*presenter.details(tx), Section("children", "Children", children))
     if turn_message := bulk_apply_notice(tx, resource.ref):
         headline, steps = f"{turn_message}.", (command("reconcile", resource.ref),)
+    if wait := worker_notice(tx, resource.ref):
+        headline = f"{headline.rstrip('.')}. {wait}"
     if pause := pause_notice(tx):
         headline = headline if sources.announces_pause else f"{headline.rstrip('.')}. {pause}"
         steps = (RESUME, *steps)

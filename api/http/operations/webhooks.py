@@ -92,7 +92,7 @@ class WebhookRoutes(RouteGroup):
         if only is not None and request.headers.get(only.name) not in only.values:
             return PlainTextResponse("ignored\n", 202)
         key = (webhook.uid, id_)
-        if not self._is_new(key, webhook.spec.replay_seconds):
+        if id_ and not self._is_new(key, webhook.spec.replay_seconds):
             return PlainTextResponse("already received\n", 202)
         targets = _target_resources(webhook, _payload(messages.media_type(request), body))
         try:
@@ -108,7 +108,7 @@ class WebhookRoutes(RouteGroup):
         return PlainTextResponse("accepted\n", 202)
 
     def _verify(self, webhook: Resource[Any, Any], headers: Mapping[str, str], body: bytes) -> str:
-        """Return the delivery ID. Raises a problem if the signature or timestamp is invalid."""
+        """Return the delivery ID, or "" if it has none. Raises a problem if the signature or timestamp is invalid."""
         source, secrets = webhook.spec.secret, self._services.secrets
         value = None if secrets is None else secrets.value(webhook.project, source.secret, source.key)
         if not value:
@@ -118,7 +118,9 @@ class WebhookRoutes(RouteGroup):
             provided = headers.get("x-hub-signature-256", "")
             if not hmac.compare_digest(expected.encode(), provided.encode()):
                 raise rejection()
-            return expected  # GitHub's delivery ID header is not signed
+            # The header is not signed, so tie it to the body: a replay must not use up a future delivery's ID.
+            delivery = headers.get("x-github-delivery", "")
+            return delivery and hashlib.sha256(f"{expected}{delivery}".encode()).hexdigest()
         id_, timestamp = headers.get("webhook-id", ""), headers.get("webhook-timestamp", "")
         signed = f"{id_}.{timestamp}.".encode() + body
         expected = base64.b64encode(hmac.new(_signing_key(value), signed, hashlib.sha256).digest()).decode()

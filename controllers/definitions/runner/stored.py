@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ValidationError, create_model
+from pydantic_core import ErrorDetails
 
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.validation import Invalid, parse
 
 M = TypeVar("M", bound=BaseModel)
+
+
+class Mismatch(NamedTuple):
+    """How a value differs from its model: the number of invalid fields, and each unknown field's object and name."""
+
+    invalid: int
+    unknown: list[tuple[Any, int | str]]
 
 
 def spec_of(definition: Definition, stored: Document, *, deleting: bool) -> Any:
@@ -35,6 +44,7 @@ def status_of(definition: Definition, stored: Document, spec: Any, *, deleting: 
     model = definition.status
     if model is None:
         return stored
+    stored = _drop_unknown(model, stored)
     try:
         return model.model_validate(stored)
     except ValidationError as error:
@@ -58,25 +68,49 @@ def _drop_unknown(model: type[BaseModel], stored: Document) -> Document:
     try:
         model.model_validate(stored)
     except ValidationError as error:
-        paths = [detail["loc"] for detail in error.errors() if detail["type"] == "extra_forbidden"]
-    else:
-        return stored
-    known = deepcopy(stored)
-    for path in paths:
-        _drop(known, path)
-    return known
+        known = deepcopy(stored)
+        for parent, name in _find_mismatch(known, error.errors()).unknown:
+            parent.pop(name, None)
+        return known
+    return stored
 
 
-def _drop(value: Any, path: Iterable[int | str]) -> None:
-    """Remove the field at a path. Does nothing if the path crosses a union of models, where it is ambiguous."""
-    *parents, last = path
-    for part in parents:
-        try:
-            value = value[part]
-        except (LookupError, TypeError):
-            return
-    if isinstance(value, dict):
-        value.pop(last, None)
+def _find_mismatch(value: Any, errors: Sequence[ErrorDetails]) -> Mismatch:
+    """Trace errors to the fields of `value`. A union reports errors for all members: only the closest counts."""
+    parts, members = [], []
+    nested: dict[int | str, list[ErrorDetails]] = defaultdict(list)
+    for error in errors:
+        match error["loc"], error["type"]:
+            case (name,), "extra_forbidden" if isinstance(value, dict):
+                parts.append(Mismatch(0, [(value, name)]))
+            case ((), _) | ((_,), "missing"):
+                parts.append(Mismatch(1, []))
+            case location, _:
+                nested[location[0]].append({**error, "loc": location[1:]})
+    for part, inner in nested.items():
+        # `part` is a field or a union member's label. It can look like both, as in {"type": "git", "git": …}.
+        if _has(value, part) and _count_found(value[part], inner) >= _count_found(value, inner):
+            parts.append(_find_mismatch(value[part], inner))
+        else:
+            members.append(_find_mismatch(value, inner))
+    parts += sorted(members, key=lambda member: (member.invalid, len(member.unknown)))[:1]
+    return Mismatch(sum(part.invalid for part in parts), [field for part in parts for field in part.unknown])
+
+
+def _count_found(value: Any, errors: Sequence[ErrorDetails]) -> int:
+    return sum(_leads_to(value, error["loc"], error["input"]) for error in errors)
+
+
+def _leads_to(value: Any, location: Sequence[int | str], target: Any) -> bool:
+    """Return True if following `location`, minus any union labels, ends at `target`."""
+    if not location:
+        return bool(value == target)
+    part, *rest = location
+    return (_has(value, part) and _leads_to(value[part], rest, target)) or _leads_to(value, rest, target)
+
+
+def _has(value: Any, part: int | str) -> bool:
+    return part in (range(len(value)) if isinstance(value, list) else value if isinstance(value, dict) else ())
 
 
 def _parse_leniently(model: type[M], stored: Document) -> M:

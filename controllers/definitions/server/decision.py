@@ -77,9 +77,7 @@ def decision_of(
     """Build the decision for a response. If `again` is true, the resource is requeued even if it has settled."""
     own = resource.status.own if response.status is None else response.status
     merged = merge_conditions(resource, tuple(map(_shorten, response.conditions)))
-    after = response.after
-    if after is None:
-        after = 0.0 if again else _next_poll(response, now, random)
+    after = 0.0 if again and response.after is None else _earliest_timer(response, now, random)
     return Decision(
         status_of(own, conditions=merged, workflow_run=_summarize(run) or resource.status.workflow_run),
         finalizers=response.finalizers,
@@ -115,9 +113,11 @@ def _summarize(run: RunRecord | None) -> WorkflowRun | None:
     return WorkflowRun(request_id=run.key, run_id=run.run_id, state=run.state, attempt=run.attempt)
 
 
-def _next_poll(response: ReconcileResponse, now: float, random: RandomSource) -> float | None:
-    """Return the seconds until a settled resource's next periodic reconcile, based on `every` and `cron`."""
-    times = [] if response.every is None else [response.every * random.uniform(*JITTER)]
+def _earliest_timer(response: ReconcileResponse, now: float, random: RandomSource) -> float | None:
+    """Return the seconds until the earliest of `requeue_after`, `every` and `cron`."""
+    times = [] if response.after is None else [response.after]
+    if response.every is not None:
+        times.append(response.every * random.uniform(*JITTER))
     if response.at is not None:
         times.append(max(response.at - now, 0.0))
     return min(times, default=None)

@@ -15,7 +15,7 @@ from rmctl.resources.records.effect import Absent, Applied, Deferred, Effect, Ef
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, RunRequest
 from rmctl.resources.resource import Resource
-from rmctl.store import effects, events, pauses, queue, workflow_runs
+from rmctl.store import effects, events, pauses, queue, resources, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import EffectClaim, claim_one, truncate_error
 from rmctl.store.environment import Environment
@@ -63,6 +63,8 @@ class EffectBroker:
         self._open: dict[str, EffectClaim] = {}
         self.applied_effect = False
         """Whether this reconcile applied an effect, in which case the resource is requeued."""
+        self.awaits_retry = False
+        """Whether an effect ended this reconcile because it was deferred or its outcome is unknown."""
 
     def handle(self, message: Document) -> Document:
         """Handle one request from the runner. Raises ClaimLost or ProtocolError."""
@@ -113,6 +115,8 @@ class EffectBroker:
 
     def _ensure_run(self, tx: Tx, request: RunRequest) -> Document:
         queue.check_claim(tx, self._claim)
+        if not self._resource.deleting and resources.get(tx, self._resource.ref).deleting:
+            return _end_reconcile(0.0, "the resource was deleted during this reconcile")
         last = workflow_runs.find(tx, self._resource.uid, request.key)
         if last is not None and last.state == "interrupted" and (wait := _retry_time(last) - tx.now) > 0:
             return _end_reconcile(wait, f"attempt {last.attempt} of {request.workflow} was interrupted: {last.error}")
@@ -144,7 +148,7 @@ class EffectBroker:
             return _end_reconcile(PAUSED_REQUEUE_SECONDS, f"effects are paused: {hold.reason}")
         if self.applied_effect:
             return _end_reconcile(0.0, "only one effect is applied per reconcile; continuing in the next one")
-        return _defer(existing, tx.now) if existing is not None and _due_time(existing) > tx.now else None
+        return self._defer(existing, tx.now) if existing is not None and _due_time(existing) > tx.now else None
 
     def _record_result(self, tx: Tx, step: str, claim: EffectClaim, request: Document) -> Document:
         queue.check_claim(tx, self._claim)
@@ -164,7 +168,15 @@ class EffectBroker:
             events.add(tx, stored.owner, stored.uid, event)
         if step == "answered" and stored.state in ("applied", "indeterminate"):
             self.applied_effect = True
-        return _final_result(stored) if stored.final else _defer(stored, tx.now)
+        return _final_result(stored) if stored.final else self._defer(stored, tx.now)
+
+    def _defer(self, record: EffectRecord, now: float) -> Document:
+        """End the reconcile until the effect is due. The resource is not ready in the meantime."""
+        self.awaits_retry = True
+        unready = "EffectUnknown" if record.state == "indeterminate" else "EffectDeferred"
+        return _end_reconcile(
+            max(_due_time(record) - now, 0.0), f"{record.description}: {record.error or 'deferred'}", unready
+        )
 
 
 def _find_problem(key: str, kind: str, request: Any) -> str | None:
@@ -215,14 +227,6 @@ def _due_time(record: EffectRecord) -> float:
 
 def _final_result(record: EffectRecord) -> Document:
     return {"next": "done", "state": record.state, "ref": record.external_ref, "error": record.error}
-
-
-def _defer(record: EffectRecord, now: float) -> Document:
-    """End the reconcile until the effect is due. The resource is not ready in the meantime."""
-    unready = "EffectUnknown" if record.state == "indeterminate" else "EffectDeferred"
-    return _end_reconcile(
-        max(_due_time(record) - now, 0.0), f"{record.description}: {record.error or 'deferred'}", unready
-    )
 
 
 def _end_reconcile(after: float, reason: str, unready: str = "") -> Document:

@@ -12,7 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
-from rmctl.store.queue import Backoff, Lease, QueueClaim, Skip
+from rmctl.store.queue import Backoff, Lease, QueueClaim, Skip, Skips
 
 MAX_IMMEDIATE_REQUEUES = 200
 """After this many consecutive immediate requeues, a key's reconciles are delayed."""
@@ -27,11 +27,14 @@ class RunnerQuota:
     No kind can occupy all runners. A reconcile that exceeds LONG_SECONDS moves to an overflow runner, so it no longer
     delays other kinds. There are as many overflow runners as workers. Keys whose last reconcile missed its deadline
     ("late" keys) may use at most half of the workers.
+
+    Retries leave one of their kind's runners free. A change does not wait for its kind's long reconciles.
     """
 
     def __init__(self, workers: int, backoff: Backoff, clock: Callable[[], float]) -> None:
         self._workers = workers
         self._max_per_kind = max(workers - 1, 1)
+        self._max_retries_per_kind = max(self._max_per_kind - 1, 1)
         self._max_late = max(workers // 2, 1)
         self._backoff = backoff
         self._clock = clock
@@ -63,16 +66,13 @@ class RunnerQuota:
     def claim(self, tx: Tx, limit: int, waiting: Iterable[QueueClaim], lease: Lease) -> list[QueueClaim]:
         """Claim up to `limit` keys. `waiting` are earlier claims whose reconciles have not started yet."""
         active = self._active(waiting)
-        busiest = max(_count_kinds(active).values(), default=0)
-        if not self._late and not self.long_running() and busiest + limit <= self._max_per_kind:
-            return list(queue.claim(tx, queue.DEFINED, limit, self._backoff, lease=lease))
         claims: list[QueueClaim] = []
         while len(claims) < limit:
             claim = next(queue.claim(tx, queue.DEFINED, 1, self._backoff, lease=lease, skip=self._skip(active)), None)
             if claim is None:
                 break
             claims.append(claim)
-            active.append(claim.ref)
+            active.append(claim)
         return claims
 
     def next_due(self, tx: Tx, waiting: Iterable[QueueClaim]) -> float | None:
@@ -94,18 +94,32 @@ class RunnerQuota:
         warning = (Event("ReconcileSpinning", message, "Warning"),) if excess == 1 else ()
         return replace(decision, requeue_after=self._backoff(excess), events=(*decision.events, *warning))
 
-    def _active(self, waiting: Iterable[QueueClaim]) -> list[Ref]:
-        return [claim.ref for claim in (*self._running.copy(), *waiting)]
+    def _active(self, waiting: Iterable[QueueClaim]) -> list[QueueClaim]:
+        return [*self._running.copy(), *waiting]
 
-    def _skip(self, active: list[Ref]) -> Skip:
-        """Return the kinds that have reached their quota, plus the late keys if their shared quota is used up."""
-        counts, slow_kinds = _count_kinds(active), {ref.kind for ref in self.long_running()}
-        kinds = {kind for kind, count in counts.items() if count >= self._max_per_kind}
-        if sum(counts[kind] for kind in slow_kinds) >= self._workers:
-            kinds |= slow_kinds
+    def _skip(self, active: list[QueueClaim]) -> Skips:
+        """Return the kinds that have reached their quota in each lane, plus the late keys if theirs is used up."""
+        refs = [claim.ref for claim in active]
+        counts, long = _count_kinds(refs), _count_kinds(self.long_running())
+        retries = _count_kinds(claim.ref for claim in active if claim.lane == queue.RETRY)
+        full, full_for_changes = _reached(counts, self._max_per_kind), _reached(counts - long, self._max_per_kind)
+        slow_count = sum(counts[kind] for kind in long)
+        if slow_count >= self._workers:
+            full |= set(long)
+        if slow_count >= self._workers + self._workers // 2:
+            full_for_changes |= set(long)
         late = tuple(self._late)
-        return Skip(kinds, late if len(set(late) & set(active)) >= self._max_late else ())
+        skipped = late if len(set(late) & set(refs)) >= self._max_late else ()
+        return {
+            queue.CHANGED: Skip(full_for_changes),
+            queue.DEFINED: Skip(full, skipped),
+            queue.RETRY: Skip(full | _reached(retries, self._max_retries_per_kind), skipped),
+        }
 
 
 def _count_kinds(refs: Iterable[Ref]) -> Counter[str]:
     return Counter(ref.kind for ref in refs)
+
+
+def _reached(counts: Counter[str], limit: int) -> set[str]:
+    return {kind for kind, count in counts.items() if count >= limit}

@@ -30,7 +30,6 @@ from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import Ref
-from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, queue, resources, workflow_runs
 from rmctl.store.db.transaction import Tx
@@ -164,11 +163,11 @@ class DefinitionReconciler:
             self._store.write(partial(queue.settle, claim=claim))
             return "gone"
         fields["generation"] = resource.generation
-        result = paused or self._decide(claim, resource, unfinished, fields)
+        result, is_retry = (paused, False) if paused else self._decide(claim, resource, unfinished, fields)
         if not isinstance(result, Decision):
             raise result
         decision = result if paused else self._quota.slow_down(claim.ref, result)
-        self._store.write(partial(commit_and_cancel_runs, claim=claim, resource=resource, decision=decision))
+        self._store.write(partial(_commit, claim=claim, resource=resource, decision=decision, is_retry=is_retry))
         if decision.requeue_after is None:
             return "settled"
         fields["requeue_after"] = decision.requeue_after
@@ -176,27 +175,27 @@ class DefinitionReconciler:
 
     def _decide(
         self, claim: QueueClaim, resource: Resource[Any, Any], unfinished: Unfinished, fields: LogFields
-    ) -> Decision | Failure:
+    ) -> tuple[Decision | Failure, bool]:
+        """Return the result, and whether the next reconcile retries an effect."""
         try:
             source, runner = self._take_runner(resource.ref)
         except (Undefined, InvalidDefinition) as error:
             if self._stopping:  # closing the pool interrupts any load in progress
-                return Stopped()
+                return Stopped(), False
             reason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
-            return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS)
+            return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS), False
         fields["digest"], fields["runner"] = source.digest[:12], runner.pid
         lease = runner.deadline + self._lease
         broker = EffectBroker(self._store, self._environment, claim, resource, lease, self._has_workflow)
         response = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
         if not isinstance(response, ReconcileResponse):
-            return response
+            return response, False
         fields["reason"] = response.reason
         self._watch_files(resource.ref, response)
         now, random = self._environment.now(), self._environment.random()
         decision = decision_of(resource, response, again=broker.applied_effect, run=broker.run, now=now, random=random)
-        return explain_blocked_deletion(
-            resource, decision, [key for key in unfinished.effects if key not in broker.requested_keys]
-        )
+        abandoned = [key for key in unfinished.effects if key not in broker.requested_keys]
+        return explain_blocked_deletion(resource, decision, abandoned), broker.awaits_retry
 
     def _take_runner(self, ref: Ref) -> tuple[DefinitionFile, Any]:
         """Acquire a runner for the definition file, retrying if the file changes while it is being loaded.
@@ -316,10 +315,9 @@ def reconcile_message(resource: Resource[Any, Any], unfinished: Unfinished) -> D
     return {"do": "reconcile", "resource": document, "open": unfinished.effects, "runs": unfinished.runs}
 
 
-def commit_and_cancel_runs(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: Decision) -> None:
-    """Like `commit`, but also cancel a deleted resource's runs, except cleanup runs started after the deletion."""
-    if resource.deletion_timestamp is not None:
-        for run in workflow_runs.list_of(tx, resource.uid):
-            if run.state in ACTIVE and run.created_at <= resource.deletion_timestamp:
-                workflow_runs.cancel(tx, run, f"{resource.ref} is being deleted")
+def _commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: Decision, *, is_retry: bool) -> None:
+    """Commit a decision, and choose the key's next lane. A change keeps its priority until it has to wait."""
     commit(tx, claim, resource, decision)
+    continues_change = claim.lane == queue.CHANGED and decision.requeue_after == 0
+    if (is_retry or continues_change) and decision.requeue_after is not None and resources.contains(tx, claim.ref):
+        queue.enqueue(tx, claim.ref, tx.now + decision.requeue_after, lane=queue.RETRY if is_retry else queue.CHANGED)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import pytest
+from pydantic import ConfigDict, Field, create_model
 
 from rmctl import Result, Spec, Status, resource_manager
+from rmctl.controllers.definitions.runner import stored
 from rmctl.testing import Trial
 
 
@@ -113,3 +115,50 @@ def test_field_with_an_incompatible_type_fails_the_reconcile(trial: Trial) -> No
     trial.wake("g")
     trial.run()
     assert trial.events("g")[0] == "ReconcileFailed: Invalid: spec.size: expected a list, got 2"
+
+
+class Git(Spec):
+    type: Literal["git"] = "git"
+    url: str
+    git: Path | None = None
+
+
+class Tar(Spec):
+    type: Literal["tar"] = "tar"
+    url: str
+    depth: int = 0
+
+
+class Open(Spec):
+    model_config = ConfigDict(extra="allow")
+    place: Place | Tar
+
+
+Source = Annotated[Git | Tar, Field(discriminator="type")]
+GIT = {"type": "git", "url": "u"}
+OLD_GIT = {**GIT, "depth": 1}
+TAR = {"type": "tar", "url": "u", "depth": 1}
+
+
+@pytest.mark.req("T48")
+@pytest.mark.parametrize(
+    ("annotation", "old", "expected"),
+    [
+        (Source, OLD_GIT, GIT),
+        (Source | None, OLD_GIT, GIT),
+        (Source, {**OLD_GIT, "git": {"path": "p", "mode": 4}}, {**GIT, "git": {"path": "p"}}),
+        (Tar | Git | str, OLD_GIT, GIT),
+        (Git | Tar, {**TAR, "gone": 1}, TAR),
+        (Path | Place, {"path": "p", "mode": 4, "gone": 1}, {"path": "p", "mode": 4}),
+        (list[Source], [TAR, OLD_GIT], [TAR, GIT]),
+        (dict[int, Git | Tar], {"80": OLD_GIT, "81": TAR}, {"80": GIT, "81": TAR}),
+        (Git | dict[str, list[Source | None]], {"git": [None, OLD_GIT]}, {"git": [None, GIT]}),
+        (Open | Git, {"place": {"mode": 4, "gone": 1}, "more": 1}, {"place": {"mode": 4}, "more": 1}),
+    ],
+)
+def test_removed_fields_are_ignored_at_any_depth(annotation: Any, old: Any, expected: Any) -> None:
+    model = create_model("Holder", __base__=Spec, value=(annotation, None))
+    definition = resource_manager("gadget", spec=model, status=model)(settles)
+    spec = stored.spec_of(definition, {"value": old, "gone": 1}, deleting=False)
+    status = stored.status_of(definition, {"value": old}, spec, deleting=False)
+    assert spec == status == model.model_validate({"value": expected})

@@ -19,6 +19,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import Completion, RunRecord
 from rmctl.store import diagnosis, pauses, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import removal
 from rmctl.testing import Clock, Trial
 
 
@@ -366,13 +367,66 @@ def test_deleting_the_parent_cancels_its_runs_first() -> None:
     with a_site() as trial:
         run = trial.runs("s")[0]
         trial.delete("s")
-        assert trial.get("s") is not None
-        trial.run()
         assert trial.get("s") is None
         with trial._store.read() as tx:
             cancelled = workflow_runs.by_id(tx, run.run_id)
         assert cancelled is not None
         assert (cancelled.state, cancelled.error) == ("failed", "cancelled: site/s is being deleted")
+
+
+def a_site_with_cleanup(before_ensure: Callable[[], None] = lambda: None) -> Trial:
+    """A resource that runs one build per generation, and one cleanup run when it is deleted."""
+
+    def reconcile(ctx: Any, resource: Any) -> Any:
+        before_ensure()
+        key = "cleanup" if resource.deleting else f"build-{resource.metadata.generation}"
+        run = ctx.workflows.ensure(key=key, workflow="build", input={})
+        return ctx.settled(finalizers=[] if resource.deleting and run.succeeded else ["site/cleanup"])
+
+    trial = Trial(resource_manager("site", spec=SiteSpec)(reconcile))
+    trial.apply("s", {})
+    trial.run()
+    return trial
+
+
+def states(trial: Trial) -> dict[str, str]:
+    return {run.key: run.state for run in trial.runs("s")}
+
+
+@pytest.mark.req("T46")
+def test_a_deletion_cancels_runs_without_a_reconcile_and_spares_cleanup_runs() -> None:
+    with a_site_with_cleanup() as trial:
+        trial.delete("s")
+        assert states(trial) == {"build-1": "failed"}
+        trial.run()
+        trial.delete("s")
+        trial._store.write(lambda tx: resources.replace(tx, resources.get(tx, trial._ref("s")), labels={"a": "b"}))
+        trial.run()
+        assert states(trial) == {"build-1": "failed", "cleanup": "pending"}
+        trial.finish("s", "cleanup")
+        trial.run()
+        assert trial.get("s") is None
+
+
+@pytest.mark.req("T46")
+def test_a_reconcile_that_began_before_the_deletion_starts_no_run() -> None:
+    pending: list[Callable[[], None]] = []
+    with a_site_with_cleanup(lambda: pending.pop()() if pending else None) as trial:
+        trial.apply("s", {"branch": "next"})
+        pending.append(lambda: trial.delete("s"))
+        trial.run()
+        assert states(trial) == {"build-1": "failed", "cleanup": "pending"}
+
+
+@pytest.mark.req("T46")
+def test_a_forced_deletion_also_cancels_cleanup_runs() -> None:
+    with a_site_with_cleanup() as trial:
+        trial.delete("s")
+        trial.run()
+        trial._store.write(lambda tx: removal.remove(tx, resources.get(tx, trial._ref("s"))))
+        assert trial.get("s") is None
+        with trial._store.read() as tx:
+            assert workflow_runs.due(tx) == ()
 
 
 @pytest.mark.req("T46", "T2")

@@ -61,6 +61,23 @@ def test_cron_follows_its_time_zone_across_the_end_of_daylight_saving_time() -> 
     assert times == ["30 12:00", "31 00:30", "01 01:30", "02 01:30"]
 
 
+@pytest.mark.req("T53")
+@pytest.mark.parametrize(
+    ("sources", "after", "seconds"),
+    [
+        ({"every": 5, "cron": "* * * * *"}, 86_400, 5),
+        ({"every": 1000, "cron": "* * * * *"}, 86_400, 60),
+        ({"every": 1000, "cron": "* * * * *"}, 10, 10),
+        ({}, 86_400, 86_400),
+    ],
+)
+def test_the_earliest_timer_wins(sources: dict[str, Any], after: int, seconds: int) -> None:
+    with Trial(resource_manager("clock", spec=ClockSpec, **sources)(lambda ctx, _: ctx.requeue_after(after))) as trial:
+        trial.apply("c", {})
+        trial.run()
+        assert (trial.run_for(0.79 * seconds), trial.run_for(0.42 * seconds)) == (0, 1)
+
+
 @pytest.mark.req("CM1")
 @pytest.mark.parametrize(
     ("sources", "why"),

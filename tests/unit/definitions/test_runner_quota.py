@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from rmctl import Result, Spec, condition_true, resource_manager
+from rmctl import Result, Spec, Unknown, condition_true, resource_manager
+from rmctl.api.http.explain.why import build_report
 from rmctl.controllers.definitions.server.fairness import LONG_SECONDS, MAX_IMMEDIATE_REQUEUES, RunnerQuota
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
-from rmctl.store import queue
+from rmctl.store import queue, resources
 from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 from rmctl.testing import Clock, Trial
@@ -112,6 +113,105 @@ def test_running_reconciles_count_against_the_quota(line: QuotaHarness) -> None:
         assert line.take() == ["busy"]
     line.ready = []
     assert line.take() == ["busy", "busy"]
+
+
+class RoleSpec(Spec):
+    size: int = 1
+
+
+def roles(trouble: str) -> Trial:
+    """A settled resource named `good`, and 15 others that are ready again after a reconcile that ended in `trouble`."""
+
+    def reconcile(ctx: Any, resource: Any) -> Result:
+        if resource.key == "good":
+            return ctx.settled(finalizers=["role/drop"]) if resource.spec.size else ctx.requeue()
+        if trouble == "error":
+            raise ConnectionError
+        if trouble == "effect":
+            ctx.effects.ensure(key="k", kind="do", request={}, observe=lambda: Unknown("?"), apply=lambda: Unknown("?"))
+        return ctx.requeue_after(30)
+
+    trial = Trial(resource_manager("role", spec=RoleSpec)(reconcile))
+    for key in ("good", *(f"bad-{number}" for number in range(15))):
+        trial.apply(key, {})
+    trial.run()
+    trial.clock.advance(60)
+    return trial
+
+
+def occupy(trial: Trial, running: ExitStack) -> list[str]:
+    """Claim every key that the quota allows, as reconciles that never finish."""
+    names = []
+    while claims := trial._store.write(lambda tx: trial._reconciler.claim_keys(tx, 1)):
+        running.enter_context(trial._reconciler._quota.track(claims[0]))
+        names.append(claims[0].ref.name.partition("-")[0])
+    return names
+
+
+@pytest.mark.req("T27")
+@pytest.mark.parametrize("trouble", ["error", "effect"])
+def test_retries_leave_a_runner_for_the_rest_of_their_kind(trouble: str) -> None:
+    with roles(trouble) as trial, ExitStack() as running:
+        for number in range(15):
+            trial.wake(f"bad-{number}")
+        assert occupy(trial, running) == ["bad", "bad"]
+        trial.wake("good")
+        assert occupy(trial, running) == ["good"]
+
+
+@pytest.mark.req("T27")
+@pytest.mark.parametrize("trouble", ["error", "effect", "timer"])
+@pytest.mark.parametrize("change", [lambda trial: trial.apply("good", {"size": 2}), lambda trial: trial.delete("good")])
+def test_a_change_goes_before_retries_and_timers(trouble: str, change: Any) -> None:
+    with roles(trouble) as trial, ExitStack() as running:
+        change(trial)
+        assert occupy(trial, running) == ["good", "bad", "bad"]
+
+
+def test_a_change_stays_first_while_it_requeues_immediately() -> None:
+    with roles("timer") as trial, ExitStack() as running:
+        trial.apply("good", {"size": 0})
+        trial.run(passes=3)
+        assert occupy(trial, running) == ["good", "bad", "bad"]
+
+
+def test_a_change_during_a_failing_reconcile_is_not_a_retry() -> None:
+    with roles("error") as trial, ExitStack() as running:
+        (claim,) = trial._store.write(lambda tx: trial._reconciler.claim_keys(tx, 1))
+        trial.apply(claim.ref.name, {"size": 2})
+        trial._reconciler.run(claim)
+        trial.clock.advance(queue.MIN_RETRY_SECONDS)
+        assert occupy(trial, running) == ["bad", "bad", "bad"]
+
+
+@pytest.mark.req("T27")
+def test_a_change_waits_only_briefly_for_hanging_reconciles_and_why_says_so() -> None:
+    def why() -> str:
+        with trial._store.read() as tx:
+            return build_report(tx, resources.get(tx, trial._ref("good"))).headline.partition("last change. ")[2]
+
+    with roles("timer") as trial, ExitStack() as running:
+        assert occupy(trial, running) == ["bad", "bad", "bad"]
+        trial.apply("good", {"size": 2})
+        assert (occupy(trial, running), why()) == ([], "")
+        trial.clock.advance(LONG_SECONDS)
+        assert why() == (
+            "It has been waiting 5s for a worker (definitions.workers): 3 reconciles of custom kinds are running."
+        )
+        assert occupy(trial, running) == ["good"]
+        trial.clock.advance(2)
+        assert why() == "Its reconcile has been running for 2s."
+
+
+def test_hanging_changes_leave_runners_for_other_kinds() -> None:
+    with roles("timer") as trial, ExitStack() as running:
+        for number in range(15):
+            trial.apply(f"bad-{number}", {"size": 2})
+        counts = []
+        for _ in range(3):
+            counts.append(len(occupy(trial, running)))
+            trial.clock.advance(LONG_SECONDS)
+        assert counts == [3, 3, 0]
 
 
 def spinning(reconciles: list[str], settles_after: int) -> Any:
