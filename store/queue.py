@@ -106,7 +106,7 @@ _insert = insert(table).values(
 )
 _new = _insert.excluded
 _zero, _one, _failing = (literal_column(str(number), Double) for number in (0, 1, MIN_RETRY_SECONDS))
-_bulk, _defined, _changed = (literal_column(str(lane)) for lane in (BULK, DEFINED, CHANGED))
+_bulk, _defined, _changed = (literal_column(str(lane), Integer) for lane in (BULK, DEFINED, CHANGED))
 _requested_at = case(
     (table.c.errors == _zero, _new.available_at),
     else_=func.max(_new.available_at, func.coalesce(table.c.last_run_at, _zero) + _failing),
