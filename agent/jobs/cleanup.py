@@ -13,8 +13,9 @@ from pathlib import Path
 
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.secret_memory import SecretMemory
-from rmctl.agent.shim.processes import STOPPED, boottime, signal_each, start_time
+from rmctl.agent.shim.processes import STOPPED, boottime, start_time
 from rmctl.agent.start_request import from_document
+from rmctl.process_tree import signal_each
 from rmctl.resources.records.exits import NODE_SHUTDOWN
 
 POLL_SECONDS = 0.02

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rmctl.agent.shim.cgroups import HIERARCHY
 from rmctl.agent.shim.files import read_bytes
-from rmctl.agent.shim.processes import read_stat_fields
+from rmctl.process_tree import read_stat_fields
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")

@@ -13,16 +13,9 @@ from typing import Any, NoReturn
 
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.files import memory_file, read_json, read_to_end, replace_json
-from rmctl.agent.shim.native import die_with_parent, signal
-from rmctl.agent.shim.processes import (
-    SELF_CONTAINED,
-    boottime,
-    find_job_processes,
-    list_descendants,
-    marker,
-    signal_each,
-    start_time,
-)
+from rmctl.agent.shim.native import signal
+from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_processes, marker, start_time
+from rmctl.process_tree import die_with_parent, list_descendants, signal_each
 
 HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGCHLD)
 IGNORED_SIGNALS = (signal.SIGINT, signal.SIGHUP)

@@ -33,10 +33,11 @@ from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.child import HANDLED_SIGNALS, IGNORED_SIGNALS, Child
 from rmctl.agent.shim.files import encode_json, read_fence, read_to_end, replace_json, reserve
 from rmctl.agent.shim.monitor import JobMonitor, StopConditions
-from rmctl.agent.shim.native import become_subreaper, signal
+from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import boot_id, boottime, start_time
 from rmctl.agent.shim.slot import Slot
+from rmctl.process_tree import become_subreaper
 
 FORK_MARGIN_KIB = 1024
 

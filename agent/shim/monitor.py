@@ -14,7 +14,8 @@ from rmctl.agent.shim.child import Child
 from rmctl.agent.shim.files import read_fence, read_json
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.output import Writer
-from rmctl.agent.shim.processes import FENCED, boottime, signal_each, stat, stopped_in_background
+from rmctl.agent.shim.processes import FENCED, boottime, stopped_in_background
+from rmctl.process_tree import signal_each, stat
 from rmctl.resources.records.exits import NODE_SHUTDOWN, time_limit_exceeded
 
 STRAY_GRACE_SECONDS = 2.0

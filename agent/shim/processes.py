@@ -1,4 +1,4 @@
-"""Finds and signals a job's processes, and defines the messages that explain why a job was stopped.
+"""Finds a job's processes, and defines the messages that explain why a job was stopped.
 
 Like every module that the shim imports, this one uses only the standard library. Older releases derive the exit cause
 from these messages, so their prefixes must match LEGACY_REASONS in resources/records/exits.py.
@@ -10,9 +10,10 @@ import os
 import time
 from collections.abc import Collection
 from functools import cache
-from typing import NamedTuple
 
 from rmctl.agent.shim.files import read_bytes
+from rmctl.process_tree import descends, read_all_processes, stat
+from rmctl.process_tree import signal_each as signal_each  # noqa: PLC0414  re-exported
 
 STOPPED = "stopped as asked"
 FENCED = "cut off from the server"
@@ -24,16 +25,6 @@ SHIM_TITLE = b"rmctl.agent.shim.main"
 """Part of every shim's command line, whose last argument ends with the instance ID."""
 SELF_CONTAINED = "self-contained"
 """A marker file in the instance directory. While it exists, all of the job's processes descend from its shim."""
-KERNEL_LISTS_CHILDREN = os.path.exists("/proc/thread-self/children")
-
-
-class ProcessStat(NamedTuple):
-    """Fields of /proc/PID/stat. `start_time`, in clock ticks since boot, guards against PID reuse."""
-
-    state: str
-    parent: int
-    session: int
-    start_time: int
 
 
 def boottime() -> float:
@@ -44,19 +35,6 @@ def boottime() -> float:
 @cache
 def boot_id() -> str:
     return read_bytes("/proc/sys/kernel/random/boot_id").decode().strip()
-
-
-def read_stat_fields(pid: int | str) -> list[bytes]:
-    """Return the fields of /proc/PID/stat that follow the program name. Raises OSError."""
-    return read_bytes(f"/proc/{pid}/stat").rpartition(b")")[2].split()
-
-
-def stat(pid: int) -> ProcessStat | None:
-    try:
-        fields = read_stat_fields(pid)
-        return ProcessStat(fields[0].decode(), int(fields[1]), int(fields[3]), int(fields[19]))
-    except (OSError, IndexError):
-        return None
 
 
 def start_time(pid: int) -> int | None:
@@ -107,7 +85,7 @@ def find_job_processes(mark: bytes, *, session: int | None = None, root: int | N
 
 def scan_processes(marks: set[bytes], *, session: int | None = None, roots: Collection[int] = ()) -> list[int]:
     """Like `find_job_processes`, for any number of jobs. The result excludes the roots and the calling process."""
-    processes = _read_all_processes()
+    processes = read_all_processes()
     excluded = {*roots, os.getpid()}
     return [
         pid
@@ -117,59 +95,9 @@ def scan_processes(marks: set[bytes], *, session: int | None = None, roots: Coll
         and (
             process.session == session
             or not marks.isdisjoint(read_environment(pid))
-            or (roots and _descends(pid, roots, processes))
+            or (roots and descends(pid, roots, processes))
         )
     ]
-
-
-def list_descendants(root: int) -> list[int]:
-    """Return a process's descendants, including zombies. It can miss a process that forks or is reparented."""
-    if not KERNEL_LISTS_CHILDREN:
-        processes = _read_all_processes()
-        return [pid for pid in processes if _descends(pid, (root,), processes)]
-    descendants: set[int] = set()
-    parents = [root]
-    while parents:
-        children = _list_children(parents.pop()) - descendants
-        descendants |= children
-        parents += children
-    return sorted(descendants)
-
-
-def _list_children(pid: int) -> set[int]:
-    try:
-        threads = os.listdir(f"/proc/{pid}/task")
-    except OSError:
-        return set()
-    children: set[int] = set()
-    for thread in threads:
-        try:
-            children.update(map(int, read_bytes(f"/proc/{pid}/task/{thread}/children").split()))
-        except OSError:
-            continue
-    return children
-
-
-def _read_all_processes() -> dict[int, ProcessStat]:
-    return {int(name): process for name in os.listdir("/proc") if name.isdigit() and (process := stat(int(name)))}
-
-
-def _descends(pid: int, roots: Collection[int], processes: dict[int, ProcessStat]) -> bool:
-    seen: set[int] = set()
-    while pid in processes and pid not in seen:
-        seen.add(pid)
-        pid = processes[pid].parent
-        if pid in roots:
-            return True
-    return False
-
-
-def signal_each(pids: list[int], number: int) -> None:
-    for pid in pids:
-        try:
-            os.kill(pid, number)
-        except (ProcessLookupError, PermissionError):
-            continue
 
 
 def stopped_in_background(count: int) -> str:

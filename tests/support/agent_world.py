@@ -22,13 +22,14 @@ import anyio
 from anyio import to_thread
 
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.shim.processes import is_running, stat
+from rmctl.agent.shim.processes import is_running
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.agents.service import AgentService, forget_command
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
+from rmctl.process_tree import stat
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail

@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 import pytest
 
+from rmctl import process_tree
 from rmctl.agent.jobs import fork_client
 from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
@@ -256,17 +257,17 @@ def test_a_shim_kills_a_tree_that_ignores_sigterm_without_listing_all_processes(
     until((jobs.data / "pid").exists)
     stop_all(jobs.data, grace=0)
     assert (jobs.wait("a").signal, alive(int((jobs.data / "pid").read_text()))) == (signal.SIGKILL, False)
-    assert ("os.listdir /proc" in audit_log(jobs, "a")) != processes.KERNEL_LISTS_CHILDREN
+    assert ("os.listdir /proc" in audit_log(jobs, "a")) != process_tree.KERNEL_LISTS_CHILDREN
 
 
-@pytest.mark.parametrize("kernel_lists_children", sorted({False, processes.KERNEL_LISTS_CHILDREN}))
+@pytest.mark.parametrize("kernel_lists_children", sorted({False, process_tree.KERNEL_LISTS_CHILDREN}))
 def test_descendants_are_listed_with_or_without_kernel_support(
     jobs: Jobs, monkeypatch: pytest.MonkeyPatch, kernel_lists_children: bool
 ) -> None:
-    monkeypatch.setattr(processes, "KERNEL_LISTS_CHILDREN", kernel_lists_children)
+    monkeypatch.setattr(process_tree, "KERNEL_LISTS_CHILDREN", kernel_lists_children)
     job = jobs.start("a", "sh -c 'sleep 1000 & echo $$ $!; wait' >pids & wait")
     pids = until(lambda: (jobs.data / "pids").exists() and (jobs.data / "pids").read_text().split())
-    assert set(processes.list_descendants(job)) == set(map(int, pids))
+    assert set(process_tree.list_descendants(job)) == set(map(int, pids))
 
 
 @pytest.fixture
