@@ -58,7 +58,8 @@ class RunnerPool:
     def release(self, process: RunnerProcess | DevRunner, response: Document) -> None:
         """Return a runner to the pool, unless it was interrupted or its last response marks it as not reusable.
 
-        A runner with leftover threads is killed. If more than MAX_IDLE runners are idle, the oldest is stopped.
+        A runner with leftover threads, or with subprocesses left by a failure, is killed. If more than MAX_IDLE runners
+        are idle, the oldest is stopped.
         """
         if isinstance(process, DevRunner) or process.interrupted or not _reusable(response):
             self.retire(process, now="busy" in response)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 
 import structlog
@@ -28,6 +29,7 @@ class Membership:
         self.server = server
         self._since = self._renewed_at = -math.inf
         """The Unix times at which the lease was last acquired and last renewed."""
+        self.on_renewal: Callable[[], None] = lambda: None
         self._task = PeriodicTask(environment, "membership", self.renew, RENEW_SECONDS)
 
     def start(self) -> None:
@@ -42,12 +44,17 @@ class Membership:
 
     def covers(self, instant: float) -> bool:
         """Return True if the lease has been held continuously since `instant`, so claims made then are still valid."""
-        return self._since <= instant and self._environment.now() < self._renewed_at + LEASE_SECONDS
+        return self._since <= instant and self.remaining_seconds() > 0
+
+    def remaining_seconds(self) -> float:
+        """Return the time until another server may take over, which is negative once the lease has expired."""
+        return self._renewed_at + LEASE_SECONDS - self._environment.now()
 
     def renew(self) -> None:
         """Renew the lease and take over from expired servers. Raises Failed if the write fails."""
         before = self._renewed_at
         self._since, self._renewed_at, lost = self._store.write(self._renew)
+        self.on_renewal()
         if -math.inf < before < self._since:
             log.info("reacquired the server lease", seconds_away=round(self._since - before))
         for server in lost:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import psutil
 import pytest
 
-from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, reap
+from rmctl.controllers.definitions.ipc.guard import MARK_LIMIT
+from rmctl.controllers.definitions.ipc.leftovers import Mark, publish_lease, reap
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.store import queue, resources
 from tests.support.definition_host import HEAD, HostHarness, a_host_harness, has_exited
@@ -123,7 +127,8 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(
     body = """
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     child = subprocess.Popen(["sleep", "3600"], preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
-    Path(resource.spec.directory, "pids").write_text(f"{os.getpid()} {child.pid}")
+    daemon = subprocess.getoutput("setsid sleep 3600 >/dev/null 2>&1 & echo $!")
+    Path(resource.spec.directory, "pids").write_text(f"{os.getpid()} {child.pid} {daemon}")
     while True:
         try:
             time.sleep(3600)
@@ -134,7 +139,7 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(
     ref = harness.create("deaf", "d", {"directory": str(tmp_path)})
     harness.run()
     started = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
-    until(lambda: all(map(has_exited, started)))
+    assert list(map(has_exited, started)) == [True] * 3
     assert harness.errors(ref) == 1
     assert not list((tmp_path / "data" / "runners").iterdir())
 
@@ -350,13 +355,75 @@ def test_an_orphaned_runner_is_killed_but_a_process_that_reused_its_pid_is_not(t
 
 
 @pytest.mark.req("T51")
+def test_only_processes_with_a_recorded_mark_are_killed(tmp_path: Path) -> None:
+    def start(mark: Mark) -> psutil.Popen:
+        limit = partial(resource.setrlimit, MARK_LIMIT, (mark.value, resource.RLIM_INFINITY))
+        return psutil.Popen(["sleep", "3600"], preexec_fn=limit)
+
+    ours, of_another_server = start(Mark(tmp_path / "ours")), start(Mark(tmp_path / "theirs"))
+    (tmp_path / "ours" / "mark-junk").touch()
+    assert reap(tmp_path / "ours") == 1
+    assert (ours.poll(), of_another_server.poll()) == (-signal.SIGKILL, None)
+    of_another_server.kill()
+    of_another_server.wait()
+
+
+@pytest.mark.parametrize(
+    ("ending", "survives"),
+    [
+        ("1 / 0", False),
+        ("ctx.effects.ensure(key='k', kind='k', request={}, observe=lambda: None, apply=lambda: 1 / 0)", False),
+        ("pass", True),
+    ],
+    ids=["raises", "unknown outcome", "succeeds"],
+)
+def test_a_background_process_does_not_outlive_an_attempt_that_will_be_retried(
+    harness: HostHarness, tmp_path: Path, ending: str, survives: bool
+) -> None:
+    harness.put("gadget", f"os.system('sleep 3600 & echo $! >{tmp_path}/pid'); {ending}")
+    harness.create("gadget", "g")
+    harness.run()
+    assert has_exited(int((tmp_path / "pid").read_text())) != survives
+
+
+def test_a_runner_is_stopped_when_the_lease_expires(harness: HostHarness, tmp_path: Path) -> None:
+    runners = tmp_path / "data" / "runners"
+    publish_lease(runners, lambda: 600.0)
+    harness.put("slow", f"Path('{tmp_path}/begun').touch(); time.sleep(3600)")
+    ref = harness.create("slow", "s")
+    harness.host.reconciler.start()
+    until((tmp_path / "begun").exists)
+    publish_lease(runners, lambda: 0.0)
+    events = until(lambda: harness.events(ref))
+    assert events == ["ReconcileFailed: the runner was stopped: its server could not renew its lease"]
+
+
+def test_reserved_and_shared_memory_does_not_count_against_the_limit(tmp_path: Path) -> None:
+    body = """
+    import mmap
+    from concurrent.futures import ThreadPoolExecutor
+    reserved, shared = mmap.mmap(-1, 1 << 30), bytearray(40 << 20)
+    for _ in range(4):
+        if os.fork() == 0:
+            time.sleep(3600)
+    with ThreadPoolExecutor(20) as threads:
+        list(threads.map(time.sleep, [0.6] * 20))
+    """
+    with a_host_harness(tmp_path, limits=RunnerLimits(128 << 20, load_seconds=60)) as harness:
+        harness.put("roomy", body)
+        ref = harness.create("roomy", "r")
+        harness.run()
+        assert (harness.events(ref), harness.ready(ref)) == ([], "True/Fine")
+
+
+@pytest.mark.req("T51")
 def test_a_runner_notices_that_its_server_is_gone(harness: HostHarness, tmp_path: Path) -> None:
     harness.put("gadget")
     ref = harness.create("gadget", "g")
     harness.run()
     runner = psutil.Process(harness.pid(ref))
     (record,) = (tmp_path / "data" / "runners").iterdir()
-    assert (int(record.name), float(record.read_text())) == (runner.pid, runner.create_time())
+    assert record.name == f"mark-{runner.rlimit(MARK_LIMIT)[0]}"
     harness.host._pool._idle[0].channel.close()
     assert psutil.wait_procs([runner], timeout=60)[1] == []
 

@@ -90,12 +90,14 @@ def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(flee
 
 
 HELD = """
+import psutil
+
 @workflow("build")
 def build(ctx, params):
     directory = Path(params["directory"])
     def hold(name):
         if not (directory / name).exists():
-            (directory / "new").write_text(str(os.getppid()))
+            (directory / "new").write_text(str(psutil.Process(os.getppid()).ppid()))
             (directory / "new").rename(directory / name)
             while True:
                 time.sleep(0.05)
@@ -119,7 +121,7 @@ def build(ctx, params):
     indirect=["fleet"],
 )
 def test_a_run_survives_a_server_or_worker_kill_at_every_step(fleet: Fleet, victim: str) -> None:
-    """With DBOS, the parent of a step's process is the worker."""
+    """With DBOS, the worker is the parent of the runner's guard."""
     (fleet.directory / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + HELD)
     server = fleet.server("--config", str(fleet.directory / "server.toml"))
     document = {"apiVersion": "rmctl/v1", "kind": "report", "metadata": {"name": "r"}}

@@ -36,10 +36,12 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.night
 STEPS = """
+import psutil
+
 @workflow("build")
 def build(ctx, params):
     a = ctx.step("a", lambda: note(params["directory"], "a"))
-    parent = ctx.step("parent", os.getppid)
+    parent = ctx.step("parent", psutil.Process(os.getppid()).ppid)
     return [a, parent]
 """
 ASKS = """

@@ -54,7 +54,7 @@ class ChildProcess:
 
     @property
     def alive(self) -> bool:
-        return self.exit_code is None and os.waitid(os.P_PID, self.pid, NO_REAP | os.WNOHANG) is None
+        return self.exit_code is None and os.waitid(os.P_PID, self._popen.pid, NO_REAP | os.WNOHANG) is None
 
     @property
     def exit_code(self) -> int | None:
@@ -65,14 +65,14 @@ class ChildProcess:
         """Signal the process group, which may outlive the child."""
         if self.exit_code is None:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, number)
+                os.killpg(self._popen.pid, number)
 
     def terminate(self, timeout_seconds: float) -> None:
         """Send SIGTERM and wait for the child to exit. Call `kill` afterwards."""
 
         def wait() -> None:
             with suppress(ChildProcessError):
-                os.waitid(os.P_PID, self.pid, NO_REAP)
+                os.waitid(os.P_PID, self._popen.pid, NO_REAP)
 
         self.signal(signal.SIGTERM)
         _start_thread(f"child-{self.pid}-exit", wait).join(timeout_seconds)  # some builds of Python lack pidfds

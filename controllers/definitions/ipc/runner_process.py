@@ -1,24 +1,24 @@
-"""Starts runner processes in their own process groups, and stops them along with their descendants."""
+"""Starts runner processes under a guard, and stops them along with their descendants."""
 
 from __future__ import annotations
 
+import json
 import os
 import signal
+import socket
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-import psutil
-import structlog
-
 from rmctl import resources
+from rmctl.controllers.definitions.ipc import guard
 from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, Channel, ConnectionClosed, mask
 from rmctl.controllers.definitions.ipc.child import ChildProcess
+from rmctl.controllers.definitions.ipc.leftovers import Mark, find_lease_file, kill_marked
 from rmctl.resources.canonical_json import Document
 
-log = structlog.get_logger("rmctl.runner")
 MODULE = "rmctl.controllers.definitions.runner.main"
 INHERITED_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "TMPDIR", "XDG_CONFIG_HOME", "VIRTUAL_ENV")
 GRACE_SECONDS = 2.0
@@ -31,7 +31,7 @@ SQL_ERROR_TRAILERS = ("(Background on this error", "[SQL: ", "[parameters: ")
 
 @dataclass(frozen=True)
 class RunnerLimits:
-    """A runner process's limits. `memory_bytes` limits the address space, and 0 means unlimited."""
+    """A runner process's limits. `memory_bytes` includes its descendants, and 0 means unlimited."""
 
     memory_bytes: int = 1024 * 1024 * 1024
     load_seconds: float = 10.0
@@ -61,9 +61,9 @@ class RunnerLimits:
 
 
 class RunnerProcess(ChildProcess):
-    """A runner process for a single file.
+    """A runner process for a single file. The direct child is its guard; after `load`, `pid` is the runner's.
 
-    `pid_directory` holds a file per running process, which `reap` uses to find a crashed server's runners.
+    `pid_directory` holds the files that `leftovers` describes.
     """
 
     def __init__(
@@ -76,20 +76,33 @@ class RunnerProcess(ChildProcess):
         self._limits = limits
         self._mask = mask(limits.secrets)
         self._tail = bytearray()
-        super().__init__(
-            module,
-            [digest, str(path)],
-            memory_bytes=limits.memory_bytes,
-            environment=limits.environment,
-            read_output=self._read_tail,
-            directory=path.parent,
-        )
+        self._stop_lock = threading.Lock()
+        self._guard_report: Document = {}
+        self._mark = Mark(pid_directory)
+        self._control, guard_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        lease_file = find_lease_file(pid_directory) or ""
+        arguments = (guard_end.fileno(), self._mark.value, limits.memory_bytes, lease_file, module, digest, path)
+        with guard_end:
+            try:
+                super().__init__(
+                    guard.__name__,
+                    list(map(str, arguments)),
+                    memory_bytes=0,
+                    environment=limits.environment,
+                    read_output=self._read_tail,
+                    directory=path.parent,
+                    pass_fds=(guard_end.fileno(),),
+                )
+            except OSError:
+                self._control.close()
+                self._mark.forget()
+                raise
         self.channel = Channel(self.socket, secrets=limits.secrets, send_timeout=SEND_TIMEOUT_SECONDS)
-        self._pid_file = None if pid_directory is None else pid_directory / str(self.pid)
-        if self._pid_file is not None:
-            self._pid_file.parent.mkdir(mode=0o700, exist_ok=True)
-            with suppress(psutil.NoSuchProcess, OSError):
-                self._pid_file.write_text(repr(psutil.Process(self.pid).create_time()))
+
+    @property
+    def out_of_memory(self) -> bool:
+        """Whether the guard killed the runner for exceeding its memory limit. The process must have been stopped."""
+        return self._guard_report.get("cause") == guard.OUT_OF_MEMORY
 
     @property
     def tail(self) -> str:
@@ -102,22 +115,39 @@ class RunnerProcess(ChildProcess):
             response = self.channel.receive(self._limits.load_seconds)
         except ConnectionClosed:
             self.stop(now=True)
-            return {"unusable": f"{self.path}: the process exited while loading it{self._last_line()}"}
+            reason = self._kill_reason() or f"the process exited while loading it{self._last_line()}"
+            return {"unusable": f"{self.path}: {reason}"}
         if response is None:
             self.stop()
             return {"unusable": f"{self.path}: loading timed out after {self._limits.load_seconds:g} s"}
+        with self._stop_lock:
+            self._read_guard_reports(0.0)
         return response
 
     def stop(self, *, now: bool = False) -> None:
-        """Stop the process and its descendants with SIGTERM, then SIGKILL. With `now`, send only SIGKILL."""
-        if self.exit_code is not None:
-            return
-        if not now:
+        """Send SIGTERM unless `now` is set, then kill the runner and its descendants, and wait until they are gone."""
+        if self.exit_code is None and not now:
             self.terminate(self._limits.grace_seconds)
-        self.kill()
-        if self._pid_file is not None:
-            self._pid_file.unlink(missing_ok=True)
-        self._output_reader.join(self._limits.grace_seconds)
+        with self._stop_lock:
+            if self.exit_code is not None:
+                return
+            self.signal(signal.SIGKILL)
+            self._read_guard_reports(guard.KILL_TIMEOUT_SECONDS + GRACE_SECONDS)
+            super().signal(signal.SIGKILL)
+            if "code" not in self._guard_report:  # the guard was killed or is frozen
+                kill_marked(self._mark.value)
+            self.kill()
+            self._control.close()
+            self._mark.forget()
+            self._output_reader.join(self._limits.grace_seconds)
+
+    def signal(self, number: signal.Signals) -> None:
+        """SIGTERM reaches the runner's process group, and SIGKILL all of its descendants."""
+        if number == signal.SIGKILL:
+            with suppress(OSError):
+                self._control.shutdown(socket.SHUT_WR)
+        else:
+            super().signal(number)
 
     def interrupt(self) -> None:
         """Send SIGTERM now and SIGKILL after the grace period, without blocking. The connection then closes."""
@@ -129,7 +159,9 @@ class RunnerProcess(ChildProcess):
 
     def exit_description(self) -> str:
         """Describe how the process exited, including its last line of output. The process must have been stopped."""
-        code = self.exit_code
+        if reason := self._kill_reason():
+            return reason
+        code = self._guard_report.get("code", self.exit_code)
         assert code is not None
         outcome = f"killed by signal {-code}" if code < 0 else f"exited with code {code}"
         return (
@@ -140,6 +172,24 @@ class RunnerProcess(ChildProcess):
         """Return the location at which the reconcile was interrupted, as ", at FILE:LINE", or "" if it is unknown."""
         locations = [line for line in self.tail.splitlines() if line.startswith(LOCATION_PREFIX)]
         return f", at {locations[-1].removeprefix(LOCATION_PREFIX)}" if locations else ""
+
+    def _read_guard_reports(self, timeout_seconds: float) -> None:
+        """Collect the guard's reports until it exits, or has sent none for `timeout_seconds`."""
+        with suppress(OSError):
+            self._control.settimeout(timeout_seconds)
+            while packet := self._control.recv(4096):
+                self._guard_report |= json.loads(packet)
+        self.pid = self._guard_report.get("pid", self.pid)
+
+    def _kill_reason(self) -> str:
+        if self.out_of_memory:
+            return (
+                f"out of memory: the runner and its subprocesses used more than {self._limits.memory_bytes >> 20} MiB; "
+                "raise definitions.memoryMiB in the server's settings"
+            )
+        if self._guard_report.get("cause") == guard.LEASE_EXPIRED:
+            return "the runner was stopped: its server could not renew its lease"
+        return ""
 
     def _last_line(self) -> str:
         lines = [
@@ -152,17 +202,3 @@ class RunnerProcess(ChildProcess):
             while chunk := os.read(output.fileno(), 65536):
                 self._tail += chunk
                 del self._tail[:-TAIL_BYTES]
-
-
-def reap(pid_directory: Path) -> int:
-    """Kill runners left by a crashed server and return their count. The caller must hold the data directory lock."""
-    pid_directory.mkdir(mode=0o700, exist_ok=True)
-    stopped = 0
-    for pid_file in sorted(pid_directory.iterdir()):
-        with suppress(psutil.Error, OSError, ValueError):
-            if psutil.Process(int(pid_file.name)).create_time() == float(pid_file.read_text()):
-                os.killpg(int(pid_file.name), signal.SIGKILL)
-                log.warning("killed an orphaned runner from a previous server", pid=int(pid_file.name))
-                stopped += 1
-        pid_file.unlink(missing_ok=True)
-    return stopped

@@ -17,12 +17,14 @@ from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, Invalid
 from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, Channel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
+from rmctl.controllers.definitions.ipc.guard import is_alive
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.effects import CancelTask, EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.controllers.definitions.sdk.workflows import Workflow, execute
 from rmctl.controllers.runtime.environment import Threads
+from rmctl.process_tree import list_descendants
 from rmctl.resources.canonical_json import Document
 
 THREAD_JOIN_SECONDS = 0.1
@@ -38,6 +40,7 @@ class Runner:
         self._request_number = 0
         """Counts completed requests, so that a thread left over from one request cannot send during the next."""
         self._pid = os.getpid()
+        self._has_unknown_effect = False
         self._cancellation = Cancellation()
         self._cancel_task: CancelTask | None = None
 
@@ -57,11 +60,14 @@ class Runner:
             with self._request_lock:
                 self._request_number += 1
             busy = any(map(_is_still_running, frozenset(threading.enumerate()) - before))
+            if "failed" in response or self._has_unknown_effect:  # the retry must not overlap with what is left
+                busy = busy or any(pid != self._pid and is_alive(pid) for pid in list_descendants(os.getppid()))
             self._send({**response, "busy": True} if busy else response)
 
     def _handle(self, loaded: Definition | Workflow, message: Document) -> Document:
         self._cancellation = Cancellation()
         self._cancel_task = None
+        self._has_unknown_effect = False
         args = (message, partial(self._ask, self._request_number), Threads(), self._cancellation)
         try:
             if isinstance(loaded, Workflow):
@@ -85,6 +91,7 @@ class Runner:
         with self._request_lock:
             if request_number != self._request_number:
                 raise EndReconcile(0.0, "the reconcile has already finished")
+            self._has_unknown_effect |= message.get("state") == "unknown"
             self._send({"ask": message})
             return self._inbox.get()
 

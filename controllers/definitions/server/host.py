@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.watching import FileWatch
-from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, reap
+from rmctl.controllers.definitions.ipc.leftovers import publish_lease, reap
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected, RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
-from rmctl.controllers.definitions.workflows.dbos_engine import DbosEngine
+from rmctl.controllers.definitions.workflows.dbos_engine import RUNNER_DIRECTORY, DbosEngine
 from rmctl.controllers.definitions.workflows.scheduler import WORKERS, RunScheduler
 from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, WorkflowEngine
+from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources import registry
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -37,10 +40,12 @@ class DefinitionHost:
         workers: int = 4,
         engine: str = "store",
         runs: int = WORKERS,
+        membership: Membership | None = None,
     ) -> None:
         """`engine` is used for new child runs, and `runs` is the concurrency limit. Existing runs keep their engine."""
         self._store = store
         self._directories = directories
+        self._membership = membership
         self._running = False
         self._pid_directory = None if store.directory is None else store.directory.absolute() / "runners"
         self._pool = RunnerPool(limits, self._pid_directory, environment.monotonic)
@@ -73,6 +78,12 @@ class DefinitionHost:
         self._running = True
         if self._pid_directory is not None:
             reap(self._pid_directory)
+            reap(self._pid_directory.with_name(RUNNER_DIRECTORY))
+            if self._membership is not None:
+                self._membership.on_renewal = partial(
+                    publish_lease, self._pid_directory, self._membership.remaining_seconds
+                )
+                self._membership.on_renewal()
         with self._store.read() as tx:
             stored = resources.stored_kinds(tx)
         for kind in stored:
