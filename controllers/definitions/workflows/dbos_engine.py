@@ -15,7 +15,8 @@ import structlog
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
-from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess, reap
+from rmctl.controllers.definitions.ipc.leftovers import reap
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, handle_step_request
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
@@ -28,6 +29,7 @@ from rmctl.store.workflow_steps import Superseded
 
 log = structlog.get_logger("rmctl.workflow")
 MODULE = "rmctl.controllers.definitions.workflows.dbos_worker"
+RUNNER_DIRECTORY = "workflow-runners"
 LOAD_SECONDS = 60.0
 GRACE_SECONDS = 10.0
 PING_SECONDS = 5.0
@@ -55,7 +57,7 @@ class WorkerHandle:
         self._ended = threading.Event()
         self._outbox: SimpleQueue[Document] = SimpleQueue()
         self._missed_pings = 0
-        runners = pid_directory.with_name("workflow-runners")
+        runners = pid_directory.with_name(RUNNER_DIRECTORY)
         reap(runners)
         worker_limits = RunnerLimits(
             0, max(limits.load_seconds, LOAD_SECONDS), GRACE_SECONDS, limits.pass_on, limits.server

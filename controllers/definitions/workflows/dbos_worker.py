@@ -302,6 +302,8 @@ class Execution:
             return {"failed": f"the workflow sent {error}"}
         except ConnectionClosed:
             pool.retire(runner, now=True)
+            if runner.out_of_memory:
+                return {"failed": runner.exit_description()}
             return {"cancelled": True} if self._cancelled else {"left": runner.exit_description()}
         except BaseException:
             pool.retire(runner, now=True)

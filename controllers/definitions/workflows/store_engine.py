@@ -73,6 +73,8 @@ class StoreEngine:
         except BaseException as error:
             self._pool.retire(runner, now=True)
             if isinstance(error, ConnectionClosed):
+                if runner.out_of_memory:
+                    return {"failed": runner.exit_description()}
                 raise RunProcessDied(runner.exit_description()) from error
             raise
         finally:
