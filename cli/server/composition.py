@@ -154,6 +154,7 @@ class Server:
             workers=definition_settings.workers,
             engine=settings.workflows.engine,
             runs=settings.workflows.workers,
+            membership=cluster.membership if cluster else None,
         )
         self._agents = service.build(
             self._store,
