@@ -200,7 +200,7 @@ def test_a_secret_reaches_neither_the_fork_server_nor_later_shims(jobs: Jobs) ->
 
 def test_jobs_start_while_the_package_is_being_replaced(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     package = jobs.data / "site" / "rmctl"
-    for part in ("__init__.py", "agent/__init__.py", "agent/shim", "resources"):
+    for part in ("__init__.py", "process_tree.py", "agent/__init__.py", "agent/shim", "resources"):
         source = Path(ROOT, "rmctl", part)
         (package / part).parent.mkdir(parents=True, exist_ok=True)
         (shutil.copytree if source.is_dir() else shutil.copy)(source, package / part)
