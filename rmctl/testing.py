@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
+import inspect
+import json
 import queue as queues
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from rmctl.controllers.definitions.files.loading import load
+from rmctl.controllers.definitions.files.loading import load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve
+from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation
 from rmctl.controllers.definitions.sdk.effects import EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition
+from rmctl.controllers.definitions.sdk.workflows import Workflow, execute
 from rmctl.controllers.definitions.server.definitions import DefinitionFile
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import registry
-from rmctl.resources.canonical_json import Document
+from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.conditions import Condition, find
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.workflow_run import Completion, RunRecord
+from rmctl.resources.records.workflow_run import Completion, RunRecord, is_nested
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import to_wire
 from rmctl.store import effects, events, queue, resources, workflow_runs
@@ -36,7 +41,7 @@ from rmctl.store.store import Store
 
 START = 1_800_000_000.0
 MAX_RECONCILES = 1000
-__all__ = ["Clock", "Invalid", "Seen", "Trial"]
+__all__ = ["Clock", "Invalid", "Seen", "Trial", "check_replay"]
 PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
 
 
@@ -218,6 +223,106 @@ class Trial:
     def _next_due(self) -> float | None:
         with self._store.read() as tx:
             return queue.next_due(tx, queue.DEFINED)
+
+
+def check_replay(
+    workflow: Workflow | Path | str,
+    input: Document | None = None,  # noqa: A002  as in `ctx.workflows.ensure`
+    *,
+    checkpoints: Mapping[str, Any] | None = None,
+) -> Any:
+    """Execute a workflow, replay it from its recorded steps, and return its result. Each step really runs, once.
+
+    `checkpoints` maps names to resume values, which default to None. Raises AssertionError if the run fails, if an
+    outcome cannot be stored exactly, or if the replay has different steps, step arguments or a different result.
+    """
+    journal, clock = _Journal(checkpoints or {}), Clock()
+    first, first_calls = journal.execute(workflow, input or {}, clock)
+    if "result" not in first:
+        raise AssertionError(f"the run failed: {first.get('failed', first)}")
+    clock.advance(3600)
+    journal.is_replaying = True
+    second, second_calls = journal.execute(workflow, input or {}, clock)
+    for name, arguments in second_calls.items():
+        if name not in first_calls:
+            journal.problems.append(f'only the replay has step "{name}"')
+        elif arguments != first_calls[name]:
+            journal.problems.append(f'step "{name}" used {first_calls[name]}, but {arguments} in the replay')
+    journal.problems += [f'the replay skips step "{name}"' for name in journal.ended if name not in second_calls]
+    if not journal.problems and second != first:
+        journal.problems.append(f"the run ended with {first}, but the replay with {second}")
+    if journal.problems:
+        raise AssertionError("\n".join(journal.problems))
+    return json.loads(canonical(first["result"]))
+
+
+class _Journal:
+    """Records a run's steps in memory, and resumes its checkpoints immediately."""
+
+    def __init__(self, checkpoints: Mapping[str, Any]) -> None:
+        self.problems: list[str] = []
+        self.is_replaying = False
+        self._checkpoints = checkpoints
+        self._records: dict[str, Document] = {}
+
+    @property
+    def ended(self) -> list[str]:
+        return [name for name, record in self._records.items() if not is_nested(record["result"])]
+
+    def execute(self, source: Workflow | Path | str, run_input: Document, clock: Clock) -> tuple[Document, Document]:
+        """Return the outcome, and the arguments of each step. A file is loaded again, as in a new process."""
+        workflow = source if isinstance(source, Workflow) else load_workflow(Path(source))
+        shared = inspect.getclosurevars(workflow.run).nonlocals  # such as the test's fakes
+        calls: Document = {}
+
+        def run(ctx: Any, params: Any) -> Any:
+            def step(name: str, call: Any, **options: Any) -> Any:
+                calls[name] = _arguments(call, shared)
+                return type(ctx).step(ctx, name, call, **options)
+
+            def checkpoint(name: str) -> Any:
+                calls[name] = {}
+                return type(ctx).checkpoint(ctx, name)
+
+            ctx.step, ctx.checkpoint = step, checkpoint
+            return workflow.run(ctx, params)
+
+        async def run_async(ctx: Any, params: Any) -> Any:
+            return await run(ctx, params)
+
+        message = {"input": json.loads(canonical(run_input)), "history": {"ended": self.ended}}
+        traced = replace(workflow, run=run_async if workflow.is_async else run)
+        return execute(traced, message, self._ask, clock, Cancellation()), calls
+
+    def _ask(self, message: Document) -> Document:
+        message = json.loads(canonical(message))
+        name = message["name"]
+        match message["step"]:
+            case "warn":
+                self.problems.append(f'a replay of step "{name}" will lack {message["lost"]}')
+            case "end":
+                self._records[name] = {**message, "next": "failed" if "error" in message else "done"}
+            case "checkpoint" if not self.is_replaying:
+                self._records[name] = {"next": "done", "result": outcomes.encode(self._checkpoints.get(name), [])}
+        return self._records.get(name, {"next": "waits" if self.is_replaying else "run"})
+
+
+def _arguments(call: Any, ignored: Mapping[str, Any]) -> dict[str, str]:
+    """Return the storable values that a step's function is bound to: arguments, defaults and local variables."""
+    values: dict[str, Any] = {}
+    if isinstance(call, partial):
+        values = {f"argument {number}": value for number, value in enumerate(call.args, 1)} | call.keywords
+    elif inspect.isfunction(call):
+        values = {name: parameter.default for name, parameter in inspect.signature(call).parameters.items()}
+        for name, cell in zip(call.__code__.co_freevars, call.__closure__ or (), strict=True):
+            with suppress(ValueError):  # not assigned yet
+                values[name] = cell.cell_contents
+    arguments = {}
+    for name, value in values.items():
+        with suppress(ValueError):
+            if name not in ignored:
+                arguments[name] = canonical(outcomes.encode(value, []))
+    return arguments
 
 
 class ThreadRunners:

@@ -7,9 +7,10 @@ from typing import Any, Literal
 
 from sqlalchemy import delete, insert, select, update
 
-from rmctl.resources.canonical_json import canonical
-from rmctl.resources.records.workflow_run import RunRecord, StepRecord
-from rmctl.store import workflow_runs
+from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.workflow_run import SKIP_PREFIX, RunRecord, StepRecord, is_nested
+from rmctl.store import events, workflow_runs
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.db.tables import workflow_steps as table
 from rmctl.store.db.transaction import Tx
@@ -26,11 +27,37 @@ def list_of(tx: Tx, run_id: str) -> tuple[StepRecord, ...]:
     return tuple(map(_record, tx.execute(statement)))
 
 
+def history(tx: Tx, run: RunRecord) -> Document:
+    """Return the step names that guide a new execution.
+
+    `ended` is in order of completion. `begun` never finished, and `doubt` is its manual part. `retry` holds the steps
+    that a fork runs again. `waive` holds those that may be skipped, and `by` the checkpoint that approved this.
+    """
+    steps = list_of(tx, run.run_id)
+    approvals = [step for step in steps if step.name.startswith(SKIP_PREFIX) and step.state == "done"]
+    for step in approvals:
+        if step.epoch < run.epoch - 1:  # the previous execution did not need it, so the code was restored
+            forget(tx, run, step.name)
+    approval = next((step for step in reversed(approvals) if step.epoch >= run.epoch - 1), None)
+    own = [step for step in steps if not step.name.startswith(SKIP_PREFIX) and not is_nested(step.result)]
+    ended = sorted((step for step in own if step.state != "started"), key=lambda step: step.ended_at or 0.0)
+    begun = [step for step in own if step.state == "started"]
+    source = workflow_runs.lineage(tx, run)[1]
+    return {
+        "ended": [step.name for step in ended],
+        "begun": [step.name for step in begun],
+        "doubt": [step.name for step in begun if step.manual and not step.checkpoint],
+        "waive": [step.name for step in own if approval and step.started_at <= approval.started_at],
+        "by": approval and approval.name,
+        "retry": [step.name for step in (list_of(tx, source.run_id) if source else ()) if step.state == "failed"],
+    }
+
+
 def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool) -> StepRecord | Next:
     """Start a step. Returns its record if it has already finished, or `run` if the caller must run it.
 
-    If an earlier process started a manual step but did not finish it, the outcome is unknown. The run then waits for an
-    operator, and the result is `waits`. Raises Superseded.
+    If an earlier process started a manual step but did not finish it, the outcome is unknown. The result is then
+    `waits`: the caller lets other steps finish, and calls `checkpoint`. Raises Superseded.
     """
     _fence(tx, run)
     step = find(tx, run.run_id, name)
@@ -41,14 +68,24 @@ def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool) -> StepRecord | Ne
     if step.state != "started":
         return step
     if step.manual:
-        wait(tx, run, name)
         return "waits"
     tx.write(_update(run.run_id, name).values(epoch=run.epoch))
     return "run"
 
 
-def checkpoint(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
+def find_answer(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
     """Like `begin`, for a step that only an operator can complete."""
+    _fence(tx, run)
+    step = find(tx, run.run_id, name)
+    if step is None or step.state == "started":
+        return "waits"
+    if name.startswith(SKIP_PREFIX):
+        tx.write(_update(run.run_id, name).values(epoch=run.epoch))
+    return step
+
+
+def checkpoint(tx: Tx, run: RunRecord, name: str, why: str | None = None) -> StepRecord | Next:
+    """Make the run wait for an operator to complete a step, unless it has finished. Raises Superseded."""
     _fence(tx, run)
     step = find(tx, run.run_id, name)
     if step is not None and step.state != "started":
@@ -56,8 +93,13 @@ def checkpoint(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
     if step is None:
         row = {"run_id": run.run_id, "name": name, "manual": CHECKPOINT, "started_at": tx.now}
         tx.write(insert(table).values(state="started", epoch=run.epoch, **row))
-    wait(tx, run, name)
+    wait(tx, run, name, why)
     return "waits"
+
+
+def warn(tx: Tx, run: RunRecord, name: str, lost: str) -> None:
+    message = f'{run.workflow} {run.key}: a replay of step "{name}" will lack {lost}: return plain data from the step'
+    events.add(tx, run.owner, run.uid, Event("WorkflowReplayDiffers", message, "Warning"))
 
 
 def end(tx: Tx, run: RunRecord, name: str, *, result: Any = None, error: str | None = None) -> None:
@@ -69,13 +111,19 @@ def end(tx: Tx, run: RunRecord, name: str, *, result: Any = None, error: str | N
 
 
 def record_state(
-    tx: Tx, run: RunRecord, name: str, state: Literal["started", "done", "failed"], error: str | None
+    tx: Tx,
+    run: RunRecord,
+    name: str,
+    state: Literal["started", "done", "failed"],
+    error: str | None,
+    result: Any = None,
 ) -> None:
     """Record the state of a step for an engine that stores the results itself. Raises Superseded."""
     _fence(tx, run)
     values: dict[str, Any] = {
         "state": state,
         "epoch": run.epoch,
+        "result": None if result is None else canonical(result),
         "error": None if error is None else truncate_error(error),
     }
     values["ended_at"] = None if state == "started" else tx.now
@@ -97,11 +145,11 @@ def resolve(tx: Tx, run: RunRecord, *, happened: bool, result: Any = None) -> No
         tx.write(_update(run.run_id, run.waits_for).values(state="done", ended_at=tx.now, result=stored))
     else:
         forget(tx, run, run.waits_for)
-    workflow_runs.change(tx, run, state="pending", waits_for=None)
+    workflow_runs.change(tx, run, state="pending", waits_for=None, error=None)
 
 
-def wait(tx: Tx, run: RunRecord, name: str) -> None:
-    workflow_runs.change(tx, run, state="waiting", waits_for=name)
+def wait(tx: Tx, run: RunRecord, name: str, why: str | None = None) -> None:
+    workflow_runs.change(tx, run, state="waiting", waits_for=name, error=why)
 
 
 class Superseded(Exception):

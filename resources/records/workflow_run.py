@@ -11,6 +11,14 @@ from rmctl.resources.names import Ref
 RunState = Literal["pending", "running", "waiting", "succeeded", "failed", "interrupted"]
 ACTIVE: frozenset[str] = frozenset({"pending", "running", "waiting"})
 FINAL: frozenset[str] = frozenset({"succeeded", "failed", "interrupted"})
+SKIP_PREFIX = "go on without the recorded step "
+"""Starts the name of the checkpoint at which a run waits if its code skips recorded steps."""
+NESTED = "$rm.nested"
+"""The key that wraps the stored outcome of a step inside another step, which a replay may never reach."""
+
+
+def is_nested(stored: Any) -> bool:
+    return isinstance(stored, dict) and NESTED in stored
 
 
 @dataclass(frozen=True)

@@ -241,7 +241,7 @@ def test_a_step_that_raises_fails_the_run(harness: HostHarness, body: str, why: 
 def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
     harness: HostHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MAX_EPOCHS", 2)
+    monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MAX_DEATHS", 2)
     put(harness, STEPS.format(body="os._exit(3)"))
     run_id = request_run(harness)
     for _ in range(3):
@@ -482,3 +482,15 @@ def test_no_run_starts_while_the_server_is_paused(harness: HostHarness) -> None:
     harness.store.write(pauses.resume_effects)
     until(lambda: run(harness, run_id).state == "succeeded")
     assert seen(harness) == ["a", "b", "c"]
+
+
+@pytest.mark.req("T45")
+def test_resuming_is_not_counted_as_a_crash(harness: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MAX_DEATHS", 2)
+    put(harness, 'build = workflow("build")(lambda ctx, params: [ctx.checkpoint(name) for name in "abc"])')
+    run_id = request_run(harness)
+    for _ in "abc":
+        harness.host.engine.run(run_id)
+        harness.store.write(lambda tx: workflow_steps.resolve(tx, run(harness, run_id), happened=True, result=1))
+    harness.host.engine.run(run_id)
+    assert (run(harness, run_id).state, run(harness, run_id).result) == ("succeeded", [1, 1, 1])

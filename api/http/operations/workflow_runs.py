@@ -14,6 +14,7 @@ from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.resources.records import get_run, owner_document
 from rmctl.api.http.services import Caller
+from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
@@ -85,7 +86,8 @@ def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
             if run.state != "waiting":
                 raise Problem(409, "Conflict", f'run "{display_id}" is {run.state}; only a waiting run can be resumed')
             _check_outcome(tx, run, body)
-            workflow_steps.resolve(tx, run, happened=not body.get("absent", False), result=body.get("value"))
+            value = outcomes.encode(body.get("value"), [])
+            workflow_steps.resolve(tx, run, happened=not body.get("absent", False), result=value)
         case "cancel":
             if run.state not in ACTIVE:
                 raise Problem(409, "Conflict", f'run "{display_id}" is already {run.state}')

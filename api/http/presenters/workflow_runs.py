@@ -28,12 +28,12 @@ def _is_at_checkpoint(tx: Tx, run: RunRecord) -> bool:
 
 
 def _wait_reason(tx: Tx, run: RunRecord) -> str:
+    if run.error:
+        return run.error
     if run.state == "waiting" and _is_at_checkpoint(tx, run):
         return f"waiting for a user to resume it from checkpoint: {run.waits_for}"
     if run.state == "waiting":
         return f"waiting for a user to record the outcome of step: {run.waits_for}"
-    if run.error:
-        return run.error
     hold = pauses.find_hold(tx)
     if hold is not None and run.state == "pending":
         return f"the server is paused: {hold.reason}"

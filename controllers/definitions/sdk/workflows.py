@@ -4,27 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from pydantic import BaseModel
 
 from rmctl.controllers.definitions.ipc.errors import bounded, describe, describe_with_location
+from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Clock
-from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndReconcile, PendingAwaits, Step
-from rmctl.resources.canonical_json import MAX_DEPTH, Document, depth, size
+from rmctl.controllers.definitions.sdk.effects import (
+    Ask,
+    CancelTask,
+    EndReconcile,
+    PendingAwaits,
+    Step,
+    run_steps,
+    run_steps_async,
+)
+from rmctl.controllers.definitions.sdk.history import SETTLE_ITERATIONS, History
+from rmctl.controllers.definitions.sdk.outcomes import StepFailed as StepFailed  # noqa: PLC0414  public API name
+from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.names import KIND
+from rmctl.resources.records.workflow_run import NESTED, SKIP_PREFIX, is_nested
 from rmctl.resources.validation import Invalid, parse
 
 DEADLINE_SECONDS = 3600.0
 MAX_STEP_NAME_LENGTH = 512
-MAX_RESULT_BYTES = 4 * 1024 * 1024
-"""The limit on the JSON-encoded result of a step or a run."""
-
-
-class StepFailed(Exception):
-    """The step raised an exception earlier in this run and will not be retried."""
+DRAIN_POLL_SECONDS = 0.02
+_inside_step = ContextVar("inside_step", default=False)
 
 
 @dataclass(frozen=True)
@@ -58,13 +69,15 @@ def workflow(
 class WorkflowContext:
     """The `ctx` object passed to a workflow."""
 
-    def __init__(self, ask: Ask, clock: Clock, cancellation: Cancellation, *, is_async: bool) -> None:
+    def __init__(
+        self, ask: Ask, clock: Clock, cancellation: Cancellation, *, is_async: bool, history: Document | None = None
+    ) -> None:
         self.clock = clock
         self.cancellation = cancellation
         self.pending = PendingAwaits(ask, is_async=is_async)
+        self.executor = StepExecutor(ask, cancellation, History(history or {}))
+        self._run = self.executor.run_async if is_async else self.executor.run
         self._names: set[str] = set()
-        self.waits: EndReconcile | None = None
-        """Set when the run must wait for an operator, so that it suspends even if its code catches the exception."""
 
     def step(self, name: str, call: Callable[[], Any], *, manual: bool = False) -> Any:
         """Call a function once per run, then record and return its result. Await this in an async workflow.
@@ -72,17 +85,13 @@ class WorkflowContext:
         Step names must be unique within a run. If the process dies during a step, the step is retried. With `manual`,
         the run instead waits for an operator to confirm whether the step completed.
         """
-        return self._start(self._run_step(self._reserve_name(name), call, manual=manual), f"ctx.step for {name}")
+        begin = {"step": "begin", "name": self._reserve_name(name), "manual": manual}
+        return self.pending.start(_calling(partial(self._run, begin, call)), f"ctx.step for {name}")
 
     def checkpoint(self, name: str) -> Any:
         """Wait for an operator to resume the run, and return the value that they provide."""
-        return self._start(self._run_checkpoint(self._reserve_name(name)), f"ctx.checkpoint for {name}")
-
-    def _start(self, steps: Generator[Step, Any, Any], call: str) -> Any:
-        if self.waits is not None:
-            steps.close()
-            raise self.waits
-        return self.pending.start(steps, call)
+        begin = {"step": "checkpoint", "name": self._reserve_name(name)}
+        return self.pending.start(_calling(partial(self._run, begin, None)), f"ctx.checkpoint for {name}")
 
     def _reserve_name(self, name: Any) -> str:
         """Validate and reserve a step name. Raises TypeError or ValueError."""
@@ -95,45 +104,128 @@ class WorkflowContext:
         self._names.add(name)
         return name
 
-    def _run_step(self, name: str, call: Callable[[], Any], *, manual: bool) -> Generator[Step, Any, Any]:
-        response: Document = yield {"step": "begin", "name": name, "manual": manual}
+
+class StepExecutor:
+    """Executes and records new steps, and replays recorded ones."""
+
+    def __init__(self, ask: Ask, cancellation: Cancellation, history: History) -> None:
+        self.cancellation = cancellation
+        self.suspension: Document | None = None
+        """The execution's outcome once it cannot continue, even if the workflow catches the exception."""
+        self._ask = ask
+        self._history = history
+        self._running: set[str] = set()
+
+    @property
+    def is_draining(self) -> bool:
+        return self.suspension is not None and bool(self._running) and not self.cancellation.is_set()
+
+    def run(self, begin: Document, call: Any) -> Any:
+        name = begin["name"]
+        response = self._begin(begin, in_order=_inside_step.get() or self._history.reach(name))
         if response["next"] != "run":
             return self._read_record(name, response)
-        try:
-            value = yield call
-            _check_result(value)
-        except Exception as error:
-            self.cancellation.check()  # an interrupted step must not be recorded as failed
-            yield {"step": "end", "name": name, "error": describe(error)}
-            raise
-        yield {"step": "end", "name": name, "result": value}
-        return value
+        with self._executing(name) as attempt:
+            attempt.finish(run_steps(_calling(call), self._ask))
+        return _unwrap(attempt.outcome.value)
 
-    def _run_checkpoint(self, name: str) -> Generator[Step, Any, Any]:
-        response: Document = yield {"step": "checkpoint", "name": name}
-        return self._read_record(name, response)
+    async def run_async(self, begin: Document, call: Any) -> Any:
+        name, nested = begin["name"], _inside_step.get()
+        response = self._begin(begin, in_order=nested or await self._history.reach_async(name))
+        if response["next"] == "run":
+            with self._executing(name) as attempt:
+                attempt.finish(await run_steps_async(_calling(call), self._ask))
+            if not nested:
+                await self._history.deliver(name)
+            return _unwrap(attempt.outcome.value)
+        if response["next"] == "waits":
+            for _ in range(SETTLE_ITERATIONS):  # lets the steps that were gathered with this one start
+                await asyncio.sleep(0)
+        try:
+            return self._read_record(name, response)
+        finally:
+            if not nested:
+                await self.drain()
+
+    def _begin(self, begin: Document, *, in_order: bool) -> Document:
+        """Ask the server what to do about a step, unless the run must start no more work."""
+        if self.suspension is not None and not _inside_step.get():
+            return {"next": "waits"}
+        if not in_order and self._history.ahead:
+            if skipped := next((name for name in self._history.ahead if name not in self._history.waived), None):
+                why = (
+                    f'stopped before "{begin["name"]}": the workflow skipped its recorded step "{skipped}", so it was '
+                    "edited or is not deterministic. Restore the code and resume the run, or cancel it. If you resume "
+                    "it with this code, a renamed step runs again"
+                )
+                self.suspension = {"waits": f'{SKIP_PREFIX}"{skipped}"', "why": why}
+                return {"next": "waits"}
+            self._ask({"step": "checkpoint", "name": self._history.waiver})  # renews the approval
+            self._history.ahead.clear()
+        return self._ask(begin)
+
+    @contextmanager
+    def _executing(self, name: str) -> Iterator[_Attempt]:
+        """Record the result that the block passes to `finish`, or the exception that it raises."""
+        attempt, end = _Attempt(), {"step": "end", "name": name}
+        nested, token = _inside_step.get(), _inside_step.set(True)
+        self._running.add(name)
+        try:
+            try:
+                yield attempt
+            except Exception as error:
+                self.cancellation.check()  # an interrupted step must not be recorded as failed
+                attempt.outcome, end["error"] = outcomes.of_error(error), describe(error)
+            stored = {NESTED: attempt.outcome.stored} if nested else attempt.outcome.stored
+            lost = attempt.outcome.lost
+            if (received := self._ask({**end, "result": stored}).get("sum")) and received != fingerprint(stored):
+                lost.append("a secret, which is masked in storage")
+            if lost:
+                self._ask({"step": "warn", "name": name, "lost": bounded(", ".join(dict.fromkeys(lost)))})
+        finally:
+            self._running.discard(name)
+            _inside_step.reset(token)
 
     def _read_record(self, name: str, response: Document) -> Any:
-        match response["next"]:
-            case "done":
-                return response["result"]
-            case "failed":
-                raise StepFailed(f"{name}: {response['error']}")
-            case _:
-                self.waits = EndReconcile(0.0, f"waiting for {name}")
-                raise self.waits
+        stored = response.get("result")
+        if response["next"] == "failed" and stored is None:
+            raise outcomes.from_description(name, response["error"])
+        if response["next"] in ("done", "failed"):
+            try:
+                value = outcomes.decode(stored[NESTED] if is_nested(stored) else stored)
+            except Exception as error:
+                self.suspension = {"interrupted": f'cannot restore the outcome of step "{name}": {describe(error)}'}
+            else:
+                return _unwrap(value)
+        self.suspension = self.suspension or {"waits": name}
+        raise EndReconcile(0.0, f"waiting for {name}")
+
+    async def drain(self) -> None:
+        """If the run is suspending, wait for its running steps, which an exception would otherwise cancel."""
+        while self.is_draining:  # noqa: ASYNC110
+            await asyncio.sleep(DRAIN_POLL_SECONDS)
+
+
+class _Attempt:
+    outcome: outcomes.Outcome
+
+    def finish(self, result: Any) -> None:
+        self.outcome = outcomes.of_result(result)
+
+
+def _unwrap(value: Any) -> Any:
+    """Return a result or raise an error. A step cannot return an exception, because `encode` rejects it."""
+    if isinstance(value, Exception):
+        raise value
+    return value
+
+
+def _calling(call: Callable[[], Any]) -> Generator[Step, Any, Any]:
+    return (yield call)
 
 
 def _printable(character: str) -> bool:
     return 31 < ord(character) != 127 and not 0xD800 <= ord(character) <= 0xDFFF
-
-
-def _check_result(value: Any) -> None:
-    """Raise ValueError if a result is not JSON-serializable or is too large."""
-    if (result_bytes := size(value)) > MAX_RESULT_BYTES:
-        raise ValueError(f"the result is {result_bytes} bytes, but the limit is {MAX_RESULT_BYTES}")
-    if depth(value) > MAX_DEPTH:
-        raise ValueError(f"the result is nested more than {MAX_DEPTH} levels deep")
 
 
 def execute(
@@ -146,9 +238,11 @@ def execute(
     set_cancel: Callable[[CancelTask], None] = lambda _: None,
 ) -> Document:
     """Execute a run in this process until it finishes or has to wait."""
-    ctx = WorkflowContext(ask, clock, cancellation, is_async=workflow.is_async)
+    ctx = WorkflowContext(ask, clock, cancellation, is_async=workflow.is_async, history=message.get("history"))
     response = _execute(workflow, ctx, message, set_cancel)
-    return response if ctx.waits is None or "cancelled" in response else {"waits": str(ctx.waits)}
+    while ctx.executor.is_draining:  # other threads are finishing their steps
+        cancellation.wait(DRAIN_POLL_SECONDS)
+    return response if "cancelled" in response else ctx.executor.suspension or response
 
 
 def _execute(
@@ -159,12 +253,12 @@ def _execute(
             message["input"] if workflow.input is None else parse(workflow.input, message["input"], path="input")
         )
         if workflow.is_async:
-            result = asyncio.run(ctx.pending.run(workflow.run(ctx, run_input), set_cancel))
+            result = asyncio.run(ctx.pending.run(_run_and_drain(workflow, ctx, run_input), set_cancel))
         else:
             result = workflow.run(ctx, run_input)
         if isinstance(result, BaseModel):
             result = result.model_dump(mode="json", by_alias=True)
-        _check_result(result)
+        outcomes.check_json(result)
     except (asyncio.CancelledError, Cancelled) as error:
         return {"cancelled": True} if ctx.cancellation.is_set() else {"failed": describe_with_location(error)}
     except Invalid as invalid:
@@ -176,3 +270,10 @@ def _execute(
     except BaseException as error:  # retrying in a new process would only raise it again
         return {"failed": describe_with_location(error)}
     return {"result": result}
+
+
+async def _run_and_drain(workflow: Workflow, ctx: WorkflowContext, run_input: Any) -> Any:
+    try:
+        return await workflow.run(ctx, run_input)
+    finally:
+        await ctx.executor.drain()

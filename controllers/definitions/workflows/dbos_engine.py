@@ -230,7 +230,6 @@ class DbosEngine:
             case {"cancelled": _}:
                 raise Superseded(run.run_id)
             case {"lost": _}:
-                self._writer.write(partial(workflow_steps.checkpoint, run=run, name=LOST_STEPS_CHECKPOINT))
                 return {"waits": LOST_STEPS_CHECKPOINT}
             case _:
                 return outcome
@@ -240,7 +239,7 @@ def _record(tx: Tx, *, run: RunRecord, frame: Document) -> Document | None:
     if "ask" in frame:
         return handle_step_request(tx, run=run, message=frame["ask"])
     update = frame["note"]
-    workflow_steps.record_state(tx, run, str(update["name"]), update["state"], update["error"])
+    workflow_steps.record_state(tx, run, str(update["name"]), update["state"], update["error"], update["result"])
     return None
 
 

@@ -27,6 +27,7 @@ from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.workflows.store_engine import run_workflow
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document, fingerprint, without
+from rmctl.resources.records.workflow_run import NESTED, is_nested
 from rmctl.store.db.engine import database_url, open_workflow_file
 
 NAME = "rmctl"
@@ -335,7 +336,7 @@ class Execution:
             case {"step": "begin", "name": str() as name, "manual": False} if name in self._recorded:
                 recorded = self._recorded[name]
                 if "error" in recorded:
-                    return {"next": "failed", "error": recorded["error"]}
+                    return {"next": "failed", "error": recorded["error"], "result": recorded.get("result")}
                 return {"next": "done", "result": recorded.get("result")}
             case {"step": "begin", "name": str() as name, "manual": False}:
                 self._report_step(name, None)
@@ -359,7 +360,8 @@ class Execution:
     def _report_step(self, name: str, result: Document | None) -> None:
         state = "started" if result is None else "failed" if "error" in result else "done"
         error: Any = None if result is None else result.get("error")
-        self._send({"run": self.id, "note": {"name": name, "state": state, "error": error}})
+        marker = {NESTED: None} if result is not None and is_nested(result.get("result")) else None
+        self._send({"run": self.id, "note": {"name": name, "state": state, "error": error, "result": marker}})
 
 
 if __name__ == "__main__":

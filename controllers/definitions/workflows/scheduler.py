@@ -15,7 +15,7 @@ from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied,
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import Completion, RunRecord
-from rmctl.store import workflow_runs
+from rmctl.store import workflow_runs, workflow_steps
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
 from rmctl.store.notifications import RunCancelled, RunDue
@@ -23,8 +23,8 @@ from rmctl.store.store import Store, notifications_of
 from rmctl.store.workflow_steps import Superseded
 
 log = structlog.get_logger("rmctl.workflow")
-MAX_EPOCHS = 20
-"""A run is marked as interrupted once its process has died this many times."""
+MAX_DEATHS = 20
+"""A run is marked as interrupted once its process has died this many times in a row on this server."""
 WORKERS = 2
 
 
@@ -54,6 +54,7 @@ class RunScheduler:
         self._due: deque[str] = deque()
         self._running: set[str] = set()
         self._requeue: set[str] = set()
+        self._deaths: dict[str, int] = {}
         self._signals = [environment.signal() for _ in range(workers)]
         self._tasks: list[Task] = []
         self._stopping = False
@@ -114,6 +115,7 @@ class RunScheduler:
         try:
             run = self._claim(run_id)
             if run is None:
+                self._deaths.pop(run_id, None)
                 return
             outcome = self._execute(run)
             log.info("workflow", run=run_id, workflow=run.workflow, epoch=run.epoch, outcome=outcome)
@@ -145,13 +147,14 @@ class RunScheduler:
         self._writer.write(partial(workflow_runs.record_obstacle, run_id=run_id, why=reason))
 
     def _execute(self, run: RunRecord) -> str:
-        if run.epoch > MAX_EPOCHS:
-            return self._complete(run, "interrupted", error=f"the workflow process died {MAX_EPOCHS} times")
+        deaths = self._deaths.pop(run.run_id, 0)
+        if deaths >= MAX_DEATHS:
+            return self._complete(run, "interrupted", error=f"the workflow process died {MAX_DEATHS} times")
         path = self._directories.find_files(run.owner.project).files.get(run.workflow)
         if path is None:
             return self._complete(run, "interrupted", error=f"the file for workflow {run.workflow} was removed")
         try:
-            outcome = self._engine.execute(run, path)
+            return self._record_result(run, self._engine.execute(run, path))
         except InvalidDefinition as error:
             if self._stopping:  # closing the pool interrupts any load in progress
                 return "left"
@@ -162,13 +165,14 @@ class RunScheduler:
             if self._stopping:
                 return "left"
             log.warning("workflow process died", run=run.run_id, how=str(died))
+            self._deaths[run.run_id] = deaths + 1
             self._requeue.add(run.run_id)
             return "retried"
-        return self._record_result(run, outcome)
 
     def _record_result(self, run: RunRecord, outcome: Document) -> str:
         match outcome:
-            case {"waits": _}:
+            case {"waits": str() as name}:
+                self._writer.write(partial(workflow_steps.checkpoint, run=run, name=name, why=outcome.get("why")))
                 return "waits"
             case {"interrupted": str() as error}:
                 return self._complete(run, "interrupted", error=error)

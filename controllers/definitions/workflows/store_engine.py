@@ -12,7 +12,7 @@ from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed,
 from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.resources.canonical_json import Document
+from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.records.workflow_run import RunRecord, StepRecord
 from rmctl.store import workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -97,12 +97,16 @@ class StoreEngine:
 def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Document:
     """Handle a runner's step request. Raises Superseded, or MalformedMessage if the request is invalid."""
     match message:
+        case {"step": "history"}:
+            return workflow_steps.history(tx, run)
+        case {"step": "warn", "name": str() as name, "lost": str() as lost}:
+            workflow_steps.warn(tx, run, name, lost)
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
             return _next_action(workflow_steps.begin(tx, run, name, manual=manual))
         case {"step": "checkpoint", "name": str() as name}:
-            return _next_action(workflow_steps.checkpoint(tx, run, name))
+            return _next_action(workflow_steps.find_answer(tx, run, name))
         case {"step": "end", "name": str() as name, "error": str() as error}:
-            workflow_steps.end(tx, run, name, error=error)
+            workflow_steps.end(tx, run, name, result=message.get("result"), error=error)
         case {"step": "end", "name": str() as name}:
             workflow_steps.end(tx, run, name, result=message.get("result"))
         case _:
@@ -133,7 +137,7 @@ def run_workflow(
     If the outcome includes `spent`, the runner cannot be reused. Raises ConnectionClosed.
     """
     deadline = clock() + runner.deadline
-    runner.channel.send({"do": "workflow", "input": run_input})
+    runner.channel.send({"do": "workflow", "input": run_input, "history": handle({"step": "history"})})
     while True:
         frame = runner.channel.receive(max(deadline - clock(), 0.0))
         if frame is None:
@@ -142,4 +146,7 @@ def run_workflow(
             raise ConnectionClosed("interrupted")
         if not isinstance(frame.get("ask"), dict):
             return frame
-        runner.channel.send(handle(frame["ask"]))
+        response = handle(frame["ask"])
+        if "result" in frame["ask"]:  # lets the runner notice that the channel has masked a secret
+            response = {**response, "sum": fingerprint(frame["ask"]["result"])}
+        runner.channel.send(response)

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.definitions.sdk.context import Cancellation
-from rmctl.controllers.definitions.sdk.workflows import MAX_RESULT_BYTES, WorkflowContext, execute, workflow
+from rmctl.controllers.definitions.sdk.outcomes import MAX_RESULT_BYTES
+from rmctl.controllers.definitions.sdk.workflows import WorkflowContext, execute, workflow
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import MAX_DEPTH, Document, canonical
 
@@ -49,7 +50,7 @@ def nested(depth: int) -> Any:
     return value
 
 
-@pytest.mark.parametrize("value", ["x" * MAX_RESULT_BYTES, "\ud800", float("nan"), {1, 2}, nested(MAX_DEPTH + 1)])
+@pytest.mark.parametrize("value", ["x" * MAX_RESULT_BYTES, "\ud800", float("nan"), object(), nested(MAX_DEPTH + 1)])
 def test_unstorable_result_fails_its_step_immediately(value: Any) -> None:
     outcome, requests = run_workflow(lambda ctx: ctx.step("a", lambda: value))
     assert "Error: " in outcome["failed"]
@@ -94,4 +95,4 @@ def test_suspended_run_stops_even_if_its_code_catches_everything() -> None:
         return "passed"
 
     outcome, requests = run_workflow(code, waits=True)
-    assert (outcome, [request["name"] for request in requests]) == ({"waits": "waiting for asked"}, ["asked"])
+    assert (outcome, [request["name"] for request in requests]) == ({"waits": "asked"}, ["asked"])

@@ -1,0 +1,44 @@
+"""Runs that the previous release left waiting resume under this server."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.architecture.tree import ROOT
+from tests.compatibility.test_previous_release import current, previous  # noqa: F401  fixtures
+from tests.support.fleet import Fleet
+from tests.support.workflow_site import WorkflowSite
+
+BODY = """
+    plan = ctx.step("plan", lambda: {"envs": ["staging", "prod"], "$set": {"a": None}})
+    for name, error, clause in (("a", OSError(), (OSError, StepFailed)), ("b", Busy("now"), Busy)):
+        try:
+            ctx.step(name, lambda: fail(error))
+        except clause:
+            ctx.step(f"after {name}", lambda: note(f"handled {name}"), manual=name == "a")
+    first = ctx.checkpoint("first")
+    second = ctx.checkpoint("second")
+    ctx.step("deploy", lambda: note(f"{plan['envs']} {plan['$set']} {first} {second}"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["store", pytest.param("dbos", marks=pytest.mark.night)])
+def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path, engine: str) -> None:  # noqa: F811
+    project = tmp_path / "project"
+    site = WorkflowSite(current, project, engine)
+    current.environment["PYTHONPATH"] = str(ROOT)
+    previous.cwd = project
+    previous.environment["XDG_CONFIG_HOME"] = current.environment["XDG_CONFIG_HOME"]
+    released = previous.server(*site.flags)
+    site.start("deploy", BODY)
+    assert site.settled("deploy")["waitsFor"] == "first"
+    released.popen.terminate()
+    released.popen.wait()
+
+    current.server(*site.flags)
+    assert site.resume("deploy", "--value", "1")["waitsFor"] == "second"
+    assert site.resume("deploy", "--value", "2")["state"] == "succeeded"
+    assert site.log("deploy") == ["handled a", "handled b", "['staging', 'prod'] {'a': None} 1 2"]

@@ -1,0 +1,87 @@
+"""Under a real server, on both engines, a resumed run continues as if it had never stopped."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.architecture.tree import ROOT
+from tests.support.fleet import a_fleet
+from tests.support.workflow_site import WorkflowSite
+
+pytestmark = pytest.mark.req("T45")
+
+
+@pytest.fixture(scope="module", params=["store", pytest.param("dbos", marks=pytest.mark.night)])
+def site(request: pytest.FixtureRequest) -> Iterator[WorkflowSite]:
+    with a_fleet() as fleet:
+        site = WorkflowSite(fleet, fleet.directory, request.param)
+        fleet.environment["PYTHONPATH"] = str(ROOT)
+        fleet.server(*site.flags)
+        yield site
+
+
+def test_results_and_handled_errors_are_the_same_after_an_approval(site: WorkflowSite) -> None:
+    site.start(
+        "deploy",
+        """
+    plan = ctx.step("plan", lambda: {"staging": {80: ("web",)}, "prod": {80: ("db",)}})
+    ctx.step("outer", lambda: ctx.step("inner", list))
+    for error, clause in ((ConnectionError(), ConnectionError), (Busy(), Busy), (KeyError(), StepFailed)):
+        try:
+            ctx.step(clause.__name__, lambda: fail(error), manual=clause is Busy)
+        except clause:
+            ctx.step(f"after {clause.__name__}", lambda: note("handled"))
+    for i, env in enumerate(plan):
+        ctx.step(f"deploy-{i}", lambda: note(f"{env} {plan[env][80]}"))
+        if i == 0:
+            note(ctx.checkpoint("approval"))
+""",
+    )
+    assert site.resume("deploy", "--value", '{"by": "me", "at": 1}')["state"] == "succeeded"
+    assert site.log("deploy") == [*["handled"] * 3, "staging ('web',)", "{'by': 'me', 'at': 1}", "prod ('db',)"]
+
+
+def test_a_run_stops_at_a_renamed_step_and_continues_once_the_code_is_restored(site: WorkflowSite) -> None:
+    body = """
+    ctx.step("charge", lambda: note("charged"), manual=True)
+    ctx.checkpoint("approval")
+    ctx.step("ship", lambda: note("shipped"))
+"""
+    site.start("bill", body)
+    site.settled("bill")
+    site.write("bill", body.replace('"charge"', '"charge-card"'))
+    run = site.resume("bill")
+    assert (run["state"], site.log("bill")) == ("waiting", ["charged"])
+    assert 'stopped before "charge-card": the workflow skipped its recorded step "charge"' in run["error"]
+    assert 'stopped before "charge-card"' in site.fleet.rmctl("why", "task/bill").out
+    site.write("bill", body)
+    assert (site.resume("bill")["state"], site.log("bill")) == ("succeeded", ["charged", "shipped"])
+
+
+def test_a_checkpoint_lets_concurrent_steps_finish(site: WorkflowSite) -> None:
+    site.start(
+        "fan",
+        """
+    async def work(name):
+        note(f"begin {name}")
+        await asyncio.sleep(0.2)
+        note(f"end {name}")
+    await asyncio.gather(
+        ctx.checkpoint("approval"), ctx.step("a", lambda: work("a"), manual=True), ctx.step("b", lambda: work("b"))
+    )
+""",
+    )
+    assert {step["name"]: step["state"] for step in site.settled("fan")["steps"]} == {
+        "a": "done",
+        "b": "done",
+        "approval": "started",
+    }
+    assert (site.resume("fan")["state"], site.log("fan")) == ("succeeded", ["begin a", "begin b", "end a", "end b"])
+
+
+def test_a_result_with_a_masked_secret_causes_a_warning(site: WorkflowSite) -> None:
+    site.start("login", '    note(ctx.step("token", lambda: os.environ["TOKEN"]))\n')
+    assert (site.settled("login")["state"], site.log("login")) == ("succeeded", ["hunter2-hunter2"])
+    assert 'a replay of step "token" will lack a secret' in site.fleet.rmctl("describe", "task/login").out
