@@ -46,7 +46,7 @@ def walk(parent: int, name: str, warn: Warn) -> Iterator[Member]:
 
 
 def _walk(parent: int, name: str, path: str, warn: Warn) -> Iterator[Member]:
-    with _naming(path):
+    with naming(path):
         status = os.lstat(name, dir_fd=parent)
         header = _header(path, TYPES.get(stat.S_IFMT(status.st_mode), b""), status.st_mode, status.st_mtime)
         if header.isreg():
@@ -78,7 +78,7 @@ def _open_file(parent: int, name: str) -> IO[bytes]:
 
 def _read(file: IO[bytes], path: str, size: int) -> Iterator[bytes]:
     """Yield the first `size` bytes, so that a file that is growing can still be copied."""
-    with _naming(path):
+    with naming(path):
         while size:
             if not (data := file.read(min(size, READ_BYTES))):
                 raise FileError(path, errno.EIO, "truncated during the copy")
@@ -194,8 +194,8 @@ def extract(members: Iterable[Member], parent: int, name: str) -> None:
     only one of its own type, and existing directories keep their modes.
     """
     staging = f"{STAGING_PREFIX}{os.urandom(6).hex()}"
-    with _naming(ROOT):
-        exists = _find_type(parent, name) == "directory"
+    with naming(ROOT):
+        exists = find_type(parent, name) == "directory"
         base, name = (name, ROOT) if exists else (ROOT, name)  # stage inside a directory: it may be a mount point
         with open_below(parent, base) as directory:
             try:
@@ -207,7 +207,7 @@ def extract(members: Iterable[Member], parent: int, name: str) -> None:
 
 
 def _stage(parent: int, tree: str, exists: bool, header: tarfile.TarInfo, content: Iterable[bytes]) -> tarfile.TarInfo:
-    with _naming(header.name), _open_parent(parent, join(tree, header.name)) as (directory, name):
+    with naming(header.name), _open_parent(parent, join(tree, header.name)) as (directory, name):
         if header.name == ROOT and exists:
             _check_replaces(header, "directory")
         elif header.isdir():
@@ -229,24 +229,24 @@ def _commit(parent: int, staging: str, name: str, headers: list[tarfile.TarInfo]
     merged, moves = set[str](), list[str]()
     for header in headers:
         if header.name == ROOT or (posixpath.dirname(header.name) or ROOT) in merged:
-            with _naming(header.name), _open_parent(parent, join(name, header.name)) as target:
-                _check_replaces(header, existing := _find_type(*target))
+            with naming(header.name), _open_parent(parent, join(name, header.name)) as target:
+                _check_replaces(header, existing := find_type(*target))
             (merged.add if existing == "directory" else moves.append)(header.name)
     for path in moves:
         with (
-            _naming(path),
+            naming(path),
             _open_parent(parent, join(staging, name, path)) as (source, entry),
             _open_parent(parent, join(name, path)) as (destination, _),
         ):
             os.rename(entry, entry, src_dir_fd=source, dst_dir_fd=destination)
     for header in reversed(headers):  # last, because a read-only directory can be neither filled nor moved
         if header.isdir() and header.name not in merged:
-            with _naming(header.name), open_below(parent, join(name, header.name)) as directory:
+            with naming(header.name), open_below(parent, join(name, header.name)) as directory:
                 os.utime(directory, (header.mtime, header.mtime))
                 os.fchmod(directory, header.mode)
 
 
-def _find_type(parent: int, name: str) -> str | None:
+def find_type(parent: int, name: str) -> str | None:
     with suppress(FileNotFoundError):
         return NOUNS.get(TYPES.get(stat.S_IFMT(os.lstat(name, dir_fd=parent).st_mode), b""), "special file")
     return None
@@ -270,6 +270,16 @@ def create_file(
 
 
 @contextmanager
+def open_directory(path: str | os.PathLike[str]) -> Iterator[int]:
+    """Open a directory whose path is trusted."""
+    handle = os.open(path, OPEN_DIRECTORY & ~os.O_NOFOLLOW)
+    try:
+        yield handle
+    finally:
+        os.close(handle)
+
+
+@contextmanager
 def open_below(parent: int, path: str) -> Iterator[int]:
     """Open a directory one component at a time. A symlink raises OSError with ENOTDIR or ELOOP."""
     handle = os.dup(parent)
@@ -289,7 +299,7 @@ def _open_parent(parent: int, path: str) -> Iterator[tuple[int, str]]:
 
 
 @contextmanager
-def _naming(path: str) -> Iterator[None]:
+def naming(path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -300,6 +310,18 @@ def _header(path: str, entry_type: bytes, mode: int, mtime: float) -> tarfile.Ta
     header = tarfile.TarInfo(path)
     header.type, header.mode, header.mtime = entry_type, mode & 0o777, int(mtime)
     return header
+
+
+def size_of(root: tarfile.TarInfo) -> int:
+    """Return a tree's size in bytes, given its first header. An engine does not report a directory's, which gives 0."""
+    total = root.pax_headers.get(TOTAL_BYTES, "")
+    return int(total) if total.isdecimal() and len(total) < 20 else root.size
+
+
+def name_of(path: str) -> str:
+    """Return the name of a path's copy, or `.` if the path stands for a directory's contents."""
+    name = posixpath.basename(path.rstrip("/"))
+    return ROOT if name in ("", "..") else name
 
 
 def join(*paths: str) -> str:
