@@ -27,7 +27,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "undo": Verb("rmctl.cli.commands.changes.undo", "undo", "revert to a previous spec, or restore a resource"),
         "delete": Verb("rmctl.cli.commands.changes.delete", "delete", "delete resources"),
         "logs": Verb("rmctl.cli.commands.logs", "logs", "print the output of a job"),
-        "exec": Verb("rmctl.cli.commands.logs", "execute", "run a command in a job's environment"),
+        "exec": Verb("rmctl.cli.commands.exec", "execute", "run a command in a job's environment"),
         "events": Verb("rmctl.cli.commands.events", "events", "list events"),
         "top": Verb("rmctl.cli.commands.top", "top", "show claimed capacity"),
     },

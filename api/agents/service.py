@@ -40,14 +40,16 @@ from rmctl.api.agents.messages import (
 )
 from rmctl.api.agents.old_agents import Translator, translator_for
 from rmctl.api.agents.reports import AgentFacts, Report, ReportResult, SlotUpdate
+from rmctl.api.agents.streams import stream_command_to_wire
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
-from rmctl.controllers.providers.agent_commands import Command, ForgetJob
+from rmctl.controllers.providers.agent_commands import CloseStream, Command, ForgetJob, OpenStream
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.records.task_report import SlotProgress
+from rmctl.resources.streams import WINDOW_OPTIONS
 from rmctl.store.errors import StoreError, StreamMoved
 from rmctl.store.notifications import EffectsResumed, StreamOwned
 from rmctl.store.store import Store
@@ -74,7 +76,7 @@ OPTIONS = (
     ("grpc.max_metadata_size", MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", MAX_METADATA_BYTES),
     ("grpc.so_reuseport", 0),
-    ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat triggers a needless bandwidth probe
+    *WINDOW_OPTIONS,  # with a variable window, every heartbeat would also trigger a bandwidth probe
     ("grpc.http2.min_ping_interval_without_data_ms", 1000),
 )
 log = structlog.get_logger("rmctl.agents")
@@ -507,7 +509,10 @@ class _Stream:
         await self._drained.wait()
 
     def deliver(self, command: Command) -> None:
-        self._from_thread(wire.Down(command=self._to_wire(command)))
+        message = (
+            stream_command_to_wire(command) if isinstance(command, OpenStream | CloseStream) else self._to_wire(command)
+        )
+        self._from_thread(wire.Down(command=message))
 
     def close(self, reason: str) -> None:
         self._from_thread(StreamEnded(grpc.StatusCode.UNAVAILABLE, reason))
