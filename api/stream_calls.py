@@ -26,12 +26,14 @@ class AgentCall:
         self._call = call
         self._write_lock = anyio.Lock(fast_acquire=True)
         self.is_writing = False
-        """Stays true if a write was abandoned while the peer was not reading."""
+        """Stays true if a write has failed, or was abandoned while the peer was not reading."""
+        self.is_broken = False
 
     async def read(self) -> bytes:
         with anyio.move_on_after(streams.SILENCE_SECONDS):
             message = await _translated(self._call.read())
             if not isinstance(message, bytes):
+                self.is_broken = True
                 raise Disconnected
             return message
         raise Disconnected(f"nothing was received for {streams.SILENCE_SECONDS:g} s")

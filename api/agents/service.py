@@ -151,6 +151,7 @@ class AgentService:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._server: aio.Server | None = None
         self._streams: set[_Stream] = set()
+        self._cleanups: set[asyncio.Task[None]] = set()
         self._resyncs = 0
         self.ports: tuple[int, ...] = ()
 
@@ -247,14 +248,23 @@ class AgentService:
                 failures.extend(group.exceptions)
         finally:
             self._streams.discard(stream)
-            with anyio.CancelScope(shield=True):
-                await stream.wait_for_reports()
-                async with lock:
-                    if self._connections.unregister(hello.node, stream):
-                        log.info("node disconnected", node=hello.node)
-                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._disconnect_limiter)
+            # When the agent goes away, gRPC cancels this task natively, which no cancel scope can shield against.
+            cleanup = asyncio.create_task(self._disconnect(hello.node, stream, lock))
+            self._cleanups.add(cleanup)
+            cleanup.add_done_callback(self._cleanups.discard)
+            await asyncio.shield(cleanup)
         if failures:
             raise failures[0]
+
+    async def _disconnect(self, node: str, stream: _Stream, lock: asyncio.Lock) -> None:
+        await stream.wait_for_reports()
+        async with lock:
+            if self._connections.unregister(node, stream):
+                log.info("node disconnected", node=node)
+                try:
+                    await to_thread.run_sync(self._facts.disconnected, node, limiter=self._disconnect_limiter)
+                except StoreError as error:
+                    log.warning("cannot write to the store", error=str(error))
 
     async def _hello(self, requests: Requests) -> Hello:
         with anyio.move_on_after(HELLO_TIMEOUT_SECONDS):

@@ -19,7 +19,7 @@ from rmctl.api.agents.join import INVALID_CREDENTIAL
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.stream_calls import SERVICE, AgentCall, Disconnected, attach
 from rmctl.controllers.providers.agent_commands import CloseStream, OpenStream
-from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Unknown
+from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
 from rmctl.resources.streams import PING_SECONDS, StreamRequest, request_document
 from rmctl.store.auth import node_credentials
 from rmctl.store.cluster import servers
@@ -53,7 +53,6 @@ class Switchboard:
         self._dial = dial
         self.ping_seconds = min(heartbeat_seconds, PING_SECONDS)
         self._tickets: dict[str, _Ticket] = {}
-        self._closing: set[asyncio.Task[None]] = set()
         self._limiter = anyio.CapacityLimiter(MAX_CONCURRENT_CALLS)
         self._read_limiter = anyio.CapacityLimiter(2)
 
@@ -97,22 +96,17 @@ class Switchboard:
         if node is None:
             return await context.abort(grpc.StatusCode.UNAUTHENTICATED, INVALID_CREDENTIAL)
         call = AgentCall(context)
-        try:
-            if key in self._tickets and self._tickets[key].node == node:
-                ticket = self._tickets.pop(key)
-                await context.send_initial_metadata(())
-                ticket.call.set_result(call)
-                await ticket.released.wait()
-            elif address and self._dial is not None and not metadata.get("forwarded"):
-                async with self._dial(address) as channel:
-                    await _splice(call, attach(channel, key, credential, forwarded=True))
-            else:
-                await context.abort(grpc.StatusCode.PERMISSION_DENIED, INVALID_TICKET)
-        finally:
-            if call.is_writing:
-                task = asyncio.create_task(self._close(node, key))
-                self._closing.add(task)
-                task.add_done_callback(self._closing.discard)
+        if key in self._tickets and self._tickets[key].node == node:
+            ticket = self._tickets.pop(key)
+            ticket.call.set_result(call)
+            await ticket.released.wait()
+        elif address and self._dial is not None and not metadata.get("forwarded"):
+            async with self._dial(address) as channel:
+                await _splice(call, attach(channel, key, credential, forwarded=True))
+        else:
+            return await context.abort(grpc.StatusCode.PERMISSION_DENIED, INVALID_TICKET)
+        if call.is_writing or call.is_broken:
+            await self._close(node, key)
 
     def _look_up(self, key: str, credential: str) -> tuple[str | None, str]:
         """Return the credential's node, and the address of the ticket's server if that is another one."""
@@ -123,11 +117,12 @@ class Switchboard:
             return node_credentials.node_of(tx, credential), address
 
     async def _close(self, node: str, key: str) -> None:
-        """End a call from the agent's side. gRPC would queue its end behind input that the command may never read."""
+        """Have the agent cancel the call, whereupon gRPC cancels this handler.
+
+        Returning would not do: gRPC queues the end of a call behind input that the command may never read.
+        """
         for _ in range(CLOSE_ATTEMPTS):
-            result = await self._send_in_thread(node, CloseStream(f"stream:{secrets.token_hex()}", key))
-            if not isinstance(result, Deferred | Unknown):
-                return
+            await self._send_in_thread(node, CloseStream(f"stream:{secrets.token_hex()}", key))
             await asyncio.sleep(CLOSE_RETRY_SECONDS)
 
 

@@ -136,7 +136,7 @@ def test_an_operator_enters_only_their_own_jobs_until_their_token_is_revoked(sit
     refusals = {
         'viewer "vic" may not enter jobs: this requires the operator role': site.token("vic", "--role", "viewer"),
         'may not enter job "anas/primary/main": it belongs to "ana"': site.token("ben", "--role", "operator"),
-        "project": site.token("pat", "--role", "admin", "--projects", "other"),
+        "project": site.token("pat", "--role", "admin", "--project", "other"),
     }
     for message, token in refusals.items():
         code, out, err = run(site.fleet, "exec", "anas/main", "--", "echo", "in", **token)

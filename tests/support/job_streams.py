@@ -9,7 +9,7 @@ import termios
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, Self
 
 import psutil
 
@@ -79,7 +79,7 @@ class Terminal:
             environment = fleet.environment | {"TERM": "vt220"} | env
             self.process = start_rmctl(*args, env=environment, stdin=file, stdout=file, stderr=file)
 
-    def __enter__(self) -> Terminal:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_error: object) -> None:
