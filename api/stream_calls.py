@@ -49,7 +49,7 @@ class AgentCall:
 
 def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded: bool = False) -> AgentCall:
     metadata = (("ticket", ticket), ("credential-bin", credential.encode()), ("forwarded", "1" * forwarded))
-    method: Any = channel.stream_stream(f"/{SERVICE}/Attach")
+    method: Any = channel.stream_stream(f"/{SERVICE}/Attach", None, None)
     return AgentCall(method(metadata=metadata))
 
 

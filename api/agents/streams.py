@@ -92,9 +92,9 @@ class Switchboard:
         try:
             node, address = await to_thread.run_sync(self._look_up, key, credential, limiter=self._read_limiter)
         except StoreError as error:
-            return await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
         if node is None:
-            return await context.abort(grpc.StatusCode.UNAUTHENTICATED, INVALID_CREDENTIAL)
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, INVALID_CREDENTIAL)
         call = AgentCall(context)
         if key in self._tickets and self._tickets[key].node == node:
             ticket = self._tickets.pop(key)
@@ -104,7 +104,7 @@ class Switchboard:
             async with self._dial(address) as channel:
                 await _splice(call, attach(channel, key, credential, forwarded=True))
         else:
-            return await context.abort(grpc.StatusCode.PERMISSION_DENIED, INVALID_TICKET)
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, INVALID_TICKET)
         if call.is_writing or call.is_broken:
             await self._close(node, key)
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import NoReturn
 
 import anyio
 
@@ -43,13 +42,13 @@ class StreamRelay:
         self.input_bytes = self.output_bytes = 0
 
     async def run(
-        self, agent: AgentCall, agent_lost: StreamError, *watchers: Callable[[], Awaitable[NoReturn]]
+        self, agent: AgentCall, agent_lost: StreamError, *watchers: Callable[[], Coroutine[None, None, None]]
     ) -> StreamError | None:
         """Relay until the client has been sent a status. A watcher ends the stream early by raising StreamError.
 
         Returns the error, or None if the status is the agent's.
         """
-        failure = None
+        failure: StreamError | None = None
         try:
             async with anyio.create_task_group() as tasks:
                 for watcher in watchers:

@@ -170,7 +170,8 @@ class StreamRoutes(RouteGroup):
                 output_bytes=relay.output_bytes,
                 error=failure and failure.reason,
             )
-            with anyio.move_on_after(STOP_SECONDS if self._stopping.is_set() else failure and streams.SILENCE_SECONDS):
+            limit = STOP_SECONDS if self._stopping.is_set() else streams.SILENCE_SECONDS
+            with anyio.move_on_after(None if failure is None else limit):
                 await relay.linger()
 
     async def _call_agent(self, target: _Target, stack: AsyncExitStack) -> tuple[AgentCall, float]:
