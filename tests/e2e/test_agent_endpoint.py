@@ -204,9 +204,10 @@ async def test_a_node_that_goes_away_while_its_reports_are_being_stored_is_disco
     world: World, monkeypatch: pytest.MonkeyPatch
 ):
     """gRPC cancels the session while it is waiting for the store. Its commands must not wait for their timeouts."""
-    cancelled = asyncio.Event()
+    waiting, cancelled = asyncio.Event(), asyncio.Event()
 
     async def wait_for_slow_store(_stream: object) -> None:
+        waiting.set()
         await cancelled.wait()
 
     async def session(*args: Any) -> None:
@@ -223,6 +224,8 @@ async def test_a_node_that_goes_away_while_its_reports_are_being_stored_is_disco
         await call.write(a_hello())
         await call.read()
         await world.until(lambda _tx: world.facts.arrivals["node-a"])
+        await call.done_writing()
+        await waiting.wait()
         call.cancel()
         await world.until(lambda _tx: not world.connections.connected("node-a"))
 

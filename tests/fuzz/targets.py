@@ -62,7 +62,8 @@ def check_stream(data: bytes) -> None:
             parsed.append(error.message)
         return parsed
 
-    assert (parsed := parse(len(data) or 1)) == parse(3)
+    parsed = parse(len(data) or 1)
+    assert parsed == parse(3)
     frames = [frame for frame in parsed if isinstance(frame, streams.Frame)]
     assert data.startswith(b"".join(frame.encode() for frame in frames))
     for text in (data, *(frame.data for frame in frames)):

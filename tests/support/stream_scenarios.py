@@ -1,4 +1,4 @@
-"""What `rmctl exec` must do in any running job that has a POSIX shell. Sizes and durations are parameters."""
+"""What `rmctl exec` must do in any running job that has a POSIX shell, at any size and duration."""
 
 from __future__ import annotations
 

@@ -237,7 +237,7 @@ def _not_opened(node: str, outcome: object) -> Problem:
     match outcome:
         case Rejected(code=code) if code == UNSUPPORTED:
             message = f"the agent on {node} is too old for this request"
-            return Problem(409, streams.AGENT_TOO_OLD, message, hint=f"upgrade rmctl on {node}")
+            return Problem(409, streams.AGENT_TOO_OLD, message, hint=f"upgrade the agent on {node}")
         case Deferred(reason=reason):
             return Problem(503, "ServiceUnavailable", reason, hint=hint, retry_after=5)
         case Unknown(reason=reason) | Rejected(error=reason):
@@ -250,7 +250,7 @@ def _agent_lost(target: _Target) -> StreamError:
     message = f"the agent on {node} disconnected"
     if isinstance(request, Exec):
         message += f" before {request.command[0]} finished; it may have partially run"
-    return StreamError(502, "AgentDisconnected", message, f"rmctl why node/{node}")
+    return StreamError(502, "AgentDisconnected", message, commands.command("why", Ref("node", node)))
 
 
 async def _recheck(identify: Callable[[], Awaitable[Caller | None]], target: _Target, seconds: float) -> NoReturn:
