@@ -16,6 +16,10 @@ from rmctl.resources.names import Ref
 
 KEY_ANNOTATION = "rmctl/key"
 """The annotation that stores a resource's key if the key cannot be used as its name."""
+USER_ANNOTATION = "rmctl/user"
+"""The annotation that stores the name of the user who created a bundle. Only the server writes it."""
+METADATA_ANNOTATIONS = {KEY_ANNOTATION: "key", USER_ANNOTATION: "user"}
+"""The stored annotations that the API presents as fields of `metadata`."""
 
 
 class Spec(Frozen):
@@ -39,6 +43,10 @@ class Status(Frozen):
     """The `metadata.generation` that the controller last reconciled. If it lags behind, the status is out of date."""
     conditions: Annotated[tuple[Condition, ...], Field(json_schema_extra=merged_by("type"))] = ()
     """The resource's conditions. Every kind reports `Ready`."""
+
+    def is_bystander(self, generation: int) -> bool:  # noqa: ARG002
+        """Return True if the resource is failing because of a change other than this generation."""
+        return False
 
 
 class Unchanged(Enum):
@@ -84,6 +92,11 @@ class Resource(Generic[S, T]):
     def key(self) -> str:
         """The resource's key if its name was derived from one, and otherwise its name."""
         return self.annotations.get(KEY_ANNOTATION, self.ref.name)
+
+    @property
+    def user(self) -> str | None:
+        """The user who created the bundle, or None if that was not recorded."""
+        return self.annotations.get(USER_ANNOTATION)
 
     @property
     def project(self) -> str:
