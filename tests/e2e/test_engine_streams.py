@@ -55,7 +55,7 @@ def chunks_of_archive(name: str) -> Iterator[bytes]:
 
 def test_a_terminal_has_its_size_from_the_start(node: ContainerNode) -> None:
     master, slave = os.openpty()
-    with open(master, "rb", buffering=0) as screen, open(slave, "rb") as terminal:
+    with os.fdopen(master, "rb", buffering=0) as screen, os.fdopen(slave, "rb") as terminal:
         termios.tcsetwinsize(terminal, (33, 99))
         command = wrapped(node, "sh", "-c", "echo $TERM $(stty size)")
         subprocess.run(command, stdin=terminal, stdout=terminal, env={"TERM": "vt52"}, check=True)
