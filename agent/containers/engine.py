@@ -384,9 +384,11 @@ class Engine:
         self._request_json("PUT", f"/containers/{name}/archive", {"path": directory}, archive)
 
     def upload_archive(self, name: str, directory: str, chunks: Iterable[bytes]) -> None:
-        """Extract a tar archive into an existing directory, as the container's user. Raises EngineError.
+        """Extract a tar archive into an existing directory. Raises EngineError.
 
-        Files and directories never replace each other. An interrupted upload can leave a partial file.
+        Files and directories never replace each other. An interrupted upload can leave a partial file. The entries
+        keep their owners with Docker, whose `copyUIDGID` fails for many container users. Podman gives them
+        to the container's user.
         """
 
         def body() -> Iterator[bytes]:
@@ -394,7 +396,7 @@ class Engine:
                 self._deadline.start(self._timeout_seconds)
                 yield chunk
 
-        query = {"path": directory, "noOverwriteDirNonDir": "true", "copyUIDGID": "true"}
+        query = {"path": directory, "noOverwriteDirNonDir": "true"}
         try:
             self._request_json("PUT", f"/containers/{name}/archive", query, body())
         finally:
