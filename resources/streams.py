@@ -59,6 +59,8 @@ class Exec(NamedTuple):
     term: str = ""
     timeout_seconds: float = 0
     idle_seconds: float = 0
+    main: bool = False
+    """Run an interactive job's own command, and end the job with it. `command` then only names the program."""
 
 
 class Read(NamedTuple):
@@ -79,6 +81,8 @@ class Connect(NamedTuple):
     """Connect to one of the job's TCP ports."""
 
     port: int
+    check: bool = False
+    """Do not connect. If the port is on the agent's loopback interface, send the agent's `network_identity`."""
 
 
 StreamRequest = Exec | Read | Write | Connect
@@ -196,6 +200,8 @@ SECONDS: Check = (lambda value: type(value) in (int, float) and 0 <= value <= 1e
 FIELD_CHECKS: Mapping[str, Check] = {
     "command": (_is_command, f"a program and its arguments, at most {MAX_ARGUMENTS} strings and 64 KiB, without NUL"),
     "tty": FLAG,
+    "main": FLAG,
+    "check": FLAG,
     "rows": _integer(0, 65535),
     "columns": _integer(0, 65535),
     "term": (lambda value: _is_text(value, 256), "a string of at most 256 bytes, without NUL"),

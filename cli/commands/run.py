@@ -189,7 +189,7 @@ def run(
         try:
             with forwarding_if_possible(session, job_of(bundle), forwards):
                 if one_off.interactive:
-                    return _interact(session, bundle, Exec(tuple(one_off.command), tty=tty, main=True), stdin=stdin)
+                    return _interact(session, bundle, Exec(tuple(one_off.command[:1]), tty=tty, main=True), stdin=stdin)
                 return _follow(session, one_off, bundle)
         except KeyboardInterrupt:
             _cancel(session, one_off, bundle)
