@@ -39,7 +39,7 @@ KEYSTROKES = 200
 SAMPLES = 100
 PAUSE_SECONDS = 0.01
 STALL_SECONDS = 4
-HTTP_ADDRESS, AGENTS_ADDRESS, SSH_PORT = "127.0.0.1:7443", "127.0.0.1:7444", 2222
+HTTP_ADDRESS, AGENTS_ADDRESS, SSH_PORT = "https://127.0.0.1:7443", "tls://127.0.0.1:7444", 2222
 Remote = Callable[[str, bool], Sequence[str]]
 """Returns the command line that runs a command remotely, with or without a terminal."""
 
@@ -86,7 +86,7 @@ class RemoteRmctl(Rmctl):
         _start_job(self)
         os.environ.update(
             RMCTL_TOKEN=self.run("rmctl", "config", "token", "bench", "--role=admin").strip(),
-            RMCTL_SERVER=f"https://{HTTP_ADDRESS}",
+            RMCTL_SERVER=HTTP_ADDRESS,
             RMCTL_AUTHORITY=str(self._data / "tls" / "ca.pem"),
         )
         self.processes = {name: psutil.Process(daemon.pid) for name, daemon in self.daemons.items()}
