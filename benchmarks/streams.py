@@ -174,8 +174,8 @@ def load() -> dict[str, float]:
         for name, process in rmctl.processes.items():
             values[f"{name}.stalled"] = process.memory_info().rss - before[name]
 
-    with _api_writer(rmctl) as write, _heartbeat_sender(rmctl) as heartbeat, ExitStack() as streams:
-        probes = {"API write": write, "heartbeat": heartbeat}
+    with _heartbeat_sender(rmctl) as heartbeat, ExitStack() as streams:
+        probes = {"API write": partial(_write, rmctl), "heartbeat": heartbeat}
         for name, probe in probes.items():
             values[f"{name}.idle"] = median(_sample(probe, SAMPLES))
         clients = [streams.enter_context(_running(endless, stdout=subprocess.DEVNULL)) for _ in range(4)]
@@ -189,19 +189,13 @@ def load() -> dict[str, float]:
     return values
 
 
-@contextmanager
-def _api_writer(rmctl: Rmctl) -> Iterator[Callable[[], None]]:
-    numbers = count()
-
-    def write() -> None:
-        patch = {"metadata": {"annotations": {"bench": str(next(numbers))}}}
+def _write(rmctl: Rmctl) -> None:
+    patch = {"metadata": {"annotations": {"bench": str(time.monotonic_ns())}}}
+    with closing(rmctl.connect()) as connection:
         connection.request("PATCH", f"{API}/pools/default", json.dumps(patch).encode(), {"Content-Type": MERGE_PATCH})
         response = connection.getresponse()
         body = response.read()
-        assert response.status == 200, body
-
-    with closing(rmctl.connect()) as connection:
-        yield write
+    assert response.status == 200, body
 
 
 @contextmanager
