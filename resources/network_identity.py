@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-import os
 from pathlib import Path
 
 
 def network_identity() -> bytes:
     """Return a digest of this boot and network namespace, or nothing on a system without them."""
     try:
-        boot, namespace = Path("/proc/sys/kernel/random/boot_id").read_bytes(), os.readlink(b"/proc/self/ns/net")
+        boot, namespace = Path("/proc/sys/kernel/random/boot_id").read_bytes(), Path("/proc/self/ns/net").readlink()
     except OSError:
         return b""
-    return hashlib.sha256(boot + namespace).digest()
+    return hashlib.sha256(boot + bytes(namespace)).digest()

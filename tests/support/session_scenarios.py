@@ -70,7 +70,7 @@ def check_drain(fleet: Fleet, node: str, *where: str) -> None:
         assert echo(client, b"before\n") == b"before\n"
         assert fleet.rmctl("drain", node, "--timeout=1s").code == 8
         assert echo(client, b"during\n") == b"during\n"
-        assert fleet.rmctl("evict", node, "--yes").code == 0
+        assert fleet.rmctl("evict", node, "--yes", "--reason=test").code == 0
         code, _, err = client.finish()
     assert (code, "evicted before it finished and will not be retried" in err) == (8, True), err
     assert fleet.rmctl("uncordon", node).code == 0
