@@ -18,6 +18,8 @@ async def execute(stream: Stream, request: Exec) -> Exit:
         raise StreamError(409, "Conflict", "the job has no command that is waiting for a client")
     if instance.request.referenced_secrets:
         command = tuple(fill(text, instance.target.references, "command") for text in command)
+    if not instance.request.image and instance.request.working_dir != ".":  # an exec starts in the job's directory
+        command = ("/bin/sh", "-c", 'cd "./$0" && exec "$@"', instance.request.working_dir, *command)
     try:
         try:
             await attachment.begin()

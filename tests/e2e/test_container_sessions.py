@@ -43,20 +43,32 @@ def test_a_drain_waits_for_an_interactive_command_and_an_eviction_ends_it(fleet:
     scenarios.check_drain(fleet, "box", IN_CONTAINER)
 
 
-def test_a_private_port_is_forwarded_and_its_job_can_be_imitated(fleet: ContainerFleet, tmp_path: Path) -> None:
+def ensure_database(fleet: ContainerFleet) -> None:
     job = {"jobName": "db", "image": IMAGE, "command": ECHO, "container": {"user": "1234"}, "stopGraceSeconds": 0}
     spec = {"network": "private", "jobs": [job | {"requirements": {"requiredCapacity": 0.1}}]}
     document = json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec})
     assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=document).code == 0
+
+
+def test_a_port_on_a_private_network_is_forwarded_after_many_resets(fleet: ContainerFleet) -> None:
+    ensure_database(fleet)
     with scenarios.forwarded(fleet, "shop/db", 7000) as (_, local):
         scenarios.check_resets(local, RESETS)
 
+
+def test_like_warns_of_the_private_network(fleet: ContainerFleet) -> None:
+    ensure_database(fleet)
+    result = fleet.rmctl("run", "-i", "--like=shop/db", "--", "id", "-u")
+    assert (result.code, result.out, "without the private network of job/shop" in result.err) == (0, "1234\n", True)
+
+
+def test_a_user_other_than_root_can_write_results_to_fetch(fleet: ContainerFleet, tmp_path: Path) -> None:
+    ensure_database(fleet)
     fleet.cwd = tmp_path
     result = fleet.rmctl("run", "--like=shop/db", "--fetch=uid", "--", "sh", "-c", "id -u >uid")
     fleet.cwd = None
-    assert (result.code, "without the private network of job/shop/primary/db" in result.err) == (0, True), result.err
+    assert result.code == 0, result.err
     assert (tmp_path / "uid").read_text() == "1234\n"
-    assert fleet.rmctl("delete", "bundle/shop").code == 0
 
 
 def test_run_forwards_a_port_without_publishing_it_on_the_node_address(fleet: ContainerFleet) -> None:

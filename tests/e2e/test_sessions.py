@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import random
 import shlex
 import socket
@@ -23,6 +22,7 @@ from tests.support import session_scenarios as scenarios
 from tests.support.fleet import COMMAND, Fleet, a_fleet
 from tests.support.http_serving import USER
 from tests.support.job_streams import client_of, job_path, start_client
+from tests.support.proxies import haproxy
 from tests.support.session_scenarios import connect, exchange, forwarded, status_of
 from tests.support.waiting import until
 
@@ -39,6 +39,14 @@ class Echo(socketserver.BaseRequestHandler):
             self.request.sendall(data)
 socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Echo).serve_forever()
 """
+LATE = """
+import socket, sys, time
+listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+print("listening", flush=True)
+connection = listener.accept()[0]
+time.sleep(2.5)
+connection.sendall(b"awake")
+"""
 SHOP = """
 apiVersion: rmctl/v1
 kind: template
@@ -53,7 +61,7 @@ kind: bundle
 metadata: {name: shop}
 spec:
   jobs:
-    - {jobName: db, command: [sleep, "1000"], requirements: {requiredCapacity: 0.1}}
+    - {jobName: db, command: [sleep, "1000"], requirements: {requiredCapacity: 0.1, requiredHostPorts: [15987/tcp]}}
     - jobName: web
       count: 2
       workingDir: conf
@@ -167,7 +175,7 @@ def test_a_failed_fetch_retains_the_bundle_and_prints_the_copy_command(fleet: Fl
     result = fleet.rmctl("run", "-i", "--name=typo", "--keep=1s", "--fetch=modle", "--", "touch", "model")
     assert (result.code, result.err.splitlines()[-1].partition("again: ")[2]) == (1, "rmctl cp typo/run:modle .")
     assert json.loads(fleet.rmctl("get", "bundle/typo", "-o", "json").out)["spec"]["deleteAfterSeconds"] == 7 * 86400
-    assert (fleet.rmctl("cp", "typo/run:model", ".").code, os.listdir(cwd)) == (0, ["model"])
+    assert (fleet.rmctl("cp", "typo/run:model", ".").code, list(cwd.iterdir())) == (0, [cwd / "model"])
 
 
 def test_each_task_of_an_array_is_fetched_even_if_one_fails(fleet: Fleet, cwd: Path) -> None:
@@ -212,11 +220,26 @@ def test_run_forwards_its_ports_but_never_takes_one_from_a_job_on_this_machine(f
             same, warning, fallback, closed = (client.stderr.readline() for _ in range(4))
             assert (b"needs no forwarding" in same, b"Address already in use" in warning) == (True, True)
             assert exchange(scenarios.local_port(closed), b"x") is None
-            assert (
-                f"cannot connect to port {unused} of the job: Connection refused" in client.stderr.readline().decode()
-            )
+            assert f"connect to port {unused} of the job: Connection refused" in client.stderr.readline().decode()
             until(lambda: exchange(scenarios.local_port(fallback), b"cell") == b"cell")
     assert fleet.rmctl("delete", "bundle/lab").code == 0
+
+
+@pytest.mark.needs("haproxy")
+def test_an_idle_tunnel_outlasts_a_proxy_timeout() -> None:
+    with a_fleet() as fleet:
+        api, late = free_port(), free_port()
+        fleet.environment["RM_SERVER_CADENCE_HEARTBEATSECONDS"] = "0.5"
+        fleet.server("--listen", f"https://127.0.0.1:{api}")
+        fleet.agent("box")
+        command = (sys.executable, "-Sc", LATE, str(late))
+        assert fleet.rmctl("run", "--detach", "--name=late", "--", *command).code == 0
+        until(lambda: fleet.rmctl("logs", "late").out and status_of(fleet, "late")["phase"] == "running")
+        token = fleet.rmctl("config", "token", "ana", "--role=admin").out.strip()
+        with haproxy("127.0.0.1", [api], idle_seconds=2) as proxy:
+            access = {"RMCTL_TOKEN": token, "RMCTL_AUTHORITY": str(fleet.directory / "tls/ca.pem")}
+            with forwarded(fleet, "late", late, RMCTL_SERVER=f"https://127.0.0.1:{proxy}", **access) as (_, local):
+                assert exchange(local, b"") == b"awake"
 
 
 @pytest.mark.needs("ssh", "sshd", "root")
