@@ -86,12 +86,12 @@ def _read(file: IO[bytes], path: str, size: int) -> Iterator[bytes]:
             yield data
 
 
-def encode(members: Iterable[Member], name: str) -> Iterator[bytes]:
+def encode(members: Iterable[Member], name: str, owner: tuple[int, int] = (0, 0)) -> Iterator[bytes]:
     """Yield an archive whose top-level entry is `name`, in chunks of about READ_BYTES."""
     pending = bytearray()
     for header, content in members:
         renamed = _header(join(name, header.name), header.type, header.mode, header.mtime)
-        renamed.size, renamed.pax_headers = header.size, header.pax_headers
+        renamed.size, renamed.pax_headers, (renamed.uid, renamed.gid) = header.size, header.pax_headers, owner
         renamed.linkname = join(name, header.linkname) if header.islnk() else header.linkname
         pending += renamed.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
         for data in content if header.size else [b""]:

@@ -34,6 +34,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
     "jobs": {
         "run": Verb("rmctl.cli.commands.run", "run", "run a one-off command on a node"),
         "tasks": Verb("rmctl.cli.commands.tasks", "tasks", "list the tasks of an array"),
+        "cp": Verb("rmctl.cli.commands.copy", "copy", "copy files to or from a job"),
         "port-forward": Verb("rmctl.cli.commands.port_forward", "port_forward", "forward local ports to a job"),
         "start": Verb("rmctl.cli.commands.lifecycle", "start", "start stopped jobs"),
         "stop": Verb("rmctl.cli.commands.lifecycle", "stop", "stop scheduling jobs"),

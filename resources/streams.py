@@ -71,10 +71,11 @@ class Read(NamedTuple):
 
 
 class Write(NamedTuple):
-    """Unpack the client's tar archive."""
+    """Unpack the client's tar archive, whose top-level entry is `name`."""
 
     path: str
     task: int | None = None
+    name: str = "."
 
 
 class Connect(NamedTuple):
@@ -208,6 +209,7 @@ FIELD_CHECKS: Mapping[str, Check] = {
     "timeout_seconds": SECONDS,
     "idle_seconds": SECONDS,
     "path": (lambda value: value and _is_text(value, 4096), "a string of 1 to 4096 bytes, without NUL"),
+    "name": (lambda value: _is_text(value, 255) and value not in ("", "..") and "/" not in value, "a file name"),
     "task": _integer(0, 2**63 - 1),
     "port": _integer(1, 65535),
 }

@@ -13,6 +13,7 @@ from anyio import from_thread
 
 from rmctl.agent import trees
 from rmctl.agent.containers.engine import Engine, EngineError, EngineNotFound
+from rmctl.agent.containers.volumes import resolve_owner
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.shim.files import read_json
@@ -60,7 +61,8 @@ async def write(stream: Stream, request: Write) -> None:
         if directory is None:
             raise EngineNotFound(path)
         changes = (member for member in members if trees.join(name, member[0].name) != ROOT)  # keep its mode and owner
-        engine.upload_archive(stream.instance_id, directory, trees.encode(changes, name))
+        owner = resolve_owner(engine, stream.instance_id)
+        engine.upload_archive(stream.instance_id, directory, trees.encode(changes, name, owner))
 
     def to_directory(directory: Path, _shared: Path, relative: str) -> None:
         with trees.open_directory(directory) as root, trees.open_below(root, posixpath.dirname(relative)) as parent:

@@ -13,7 +13,7 @@ from anyio.abc import TaskStatus
 from grpc import aio
 
 from rmctl.agent.errors import JoinRejected, root_cause
-from rmctl.agent.jobs import main_command, tunnel
+from rmctl.agent.jobs import copying, main_command, tunnel
 from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.start_request import Applied, Outcome, Rejected
@@ -22,11 +22,24 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.stream_calls import AgentCall, Disconnected, attach
 from rmctl.resources import streams
 from rmctl.resources.records.effect import UNSUPPORTED
-from rmctl.resources.streams import Channel, Connect, Exec, Exit, Frame, Malformed, StreamError, StreamRequest
+from rmctl.resources.streams import (
+    Channel,
+    Connect,
+    Exec,
+    Exit,
+    Frame,
+    Malformed,
+    Read,
+    StreamError,
+    StreamRequest,
+    Write,
+)
 
 Handler = Callable[[Stream, Any], Awaitable[Exit | None]]
 HANDLERS: Mapping[type[StreamRequest], Handler] = {
     Exec: main_command.execute,
+    Read: copying.read,
+    Write: copying.write,
     Connect: tunnel.connect,
 }
 Dial = Callable[[], Awaitable[aio.Channel]]

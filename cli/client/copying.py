@@ -12,10 +12,10 @@ from typing import Literal
 from rmctl.agent import trees
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import ClientStream, open_stream
+from rmctl.cli.client.stream import Stream, open_stream
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tasks import task_pages
-from rmctl.cli.errors import FAILED, REFUSED, ApiStatusError, BadEnvironment, CliError
+from rmctl.cli.errors import FAILED, REFUSED, BadEnvironment, CliError
 from rmctl.cli.output.progress import Progress, open_progress, transfer_bar
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.resources.archives import InvalidArchive
@@ -47,6 +47,8 @@ def download(
         for number, index in enumerate(indexes):
             progress.update("tasks", f"{number} of {len(indexes)}")
             directory = destination if INDEX in trees.name_of(path) else f"{destination}/{index}"
+            if directory != destination and Path(directory).is_symlink():  # an earlier copy may have created it
+                raise CliError(f'cannot write "{directory}": a directory cannot replace a symlink')
             try:
                 _download(session, job, Read(path or ROOT, index), f"{directory}/", progress)
             except CliError as error:
@@ -98,7 +100,9 @@ def _ensure_directory(directory: Path) -> Iterator[None]:
         raise
 
 
-def upload(session: Session, source: str, job: Target, path: str, task: int | None = None, *, quiet: bool = False) -> None:
+def upload(
+    session: Session, source: str, job: Target, path: str, task: int | None = None, *, quiet: bool = False
+) -> None:
     """Copy like `cp -r`. `quiet` hides progress. Raises CliError."""
     name = trees.name_of(source)
     directory, entry = (source, ROOT) if name == ROOT else posixpath.split(source)
@@ -109,7 +113,11 @@ def upload(session: Session, source: str, job: Target, path: str, task: int | No
             open_progress(live=not quiet, lines=False) as progress,
             open_stream(session.client, paths.item(job, session.project), Write(path or ROOT, task, name)) as stream,
         ):
-            if all(map(stream.send, trees.encode(_showing(trees.walk(parent, entry or ROOT, warn), progress, source), name))):
+            if all(
+                map(
+                    stream.send, trees.encode(_showing(trees.walk(parent, entry or ROOT, warn), progress, source), name)
+                )
+            ):
                 stream.close_input()
             list(_output(stream))
     except trees.FileError as error:
@@ -120,7 +128,7 @@ def upload(session: Session, source: str, job: Target, path: str, task: int | No
         raise
 
 
-def _output(stream: ClientStream) -> Iterator[bytes]:
+def _output(stream: Stream) -> Iterator[bytes]:
     while frame := stream.receive():
         if frame.channel == Channel.OUTPUT:
             yield frame.data

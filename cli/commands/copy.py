@@ -8,10 +8,8 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client.copying import download, upload
-from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target
-from rmctl.cli.commands.logs import find_job
+from rmctl.cli.commands.port_forward import find_job
 from rmctl.cli.errors import UsageError
 
 LOCATION = "a local path, or JOB:PATH; a relative PATH starts in the job's directory"
@@ -36,7 +34,7 @@ def copy(
         raise UsageError(f'--task "{task}": must be the index of a task, or "all" when copying from an array')
     index = int(task) if task.isdecimal() else None
     name, _, path = (source if is_download else destination).partition(":")
-    job = Target(JOB, find_job(session, name, None).wire)
+    job = find_job(session, name)
     for number in (signal.SIGTERM, signal.SIGHUP):  # unwind, which removes the staged files
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)

@@ -26,6 +26,7 @@ from rmctl.api.http.operations.exec import (
 )
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict, display_name
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.resources.task_logs import find_task_slot
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.stream_relay import RateLimit, StreamRelay
@@ -223,7 +224,9 @@ def _authorize(caller: Caller, ref: Ref, owner: str | None) -> None:
 def _locate(tx: Tx, job: Job, request: StreamRequest) -> Instance:
     """Return the instance to open the stream to. Files outlive an instance, so they do not need a running one."""
     instances = nodes.list_instances(tx, uid=job.uid)
-    if isinstance(request, Exec | Connect) or not instances or any(i.alive for i in instances):
+    if isinstance(request, Read | Write) and (job.spec.tasks is not None or request.task is not None):
+        instances = (find_task_slot(tx, job, request.task),)
+    elif isinstance(request, Exec | Connect) or not instances or any(i.alive for i in instances):
         return running_instance(tx, job)
     instance = instances[-1]
     node = resources.by_name(tx, Node, instance.node)
