@@ -113,11 +113,8 @@ def upload(
             open_progress(live=not quiet, lines=False) as progress,
             open_stream(session.client, paths.item(job, session.project), Write(path or ROOT, task, name)) as stream,
         ):
-            if all(
-                map(
-                    stream.send, trees.encode(_showing(trees.walk(parent, entry or ROOT, warn), progress, source), name)
-                )
-            ):
+            members = _showing(trees.walk(parent, entry or ROOT, warn), progress, source)
+            if all(map(stream.send, trees.encode(members, name))):
                 stream.close_input()
             list(_output(stream))
     except trees.FileError as error:
