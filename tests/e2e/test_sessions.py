@@ -230,7 +230,7 @@ def test_an_idle_tunnel_outlasts_a_proxy_timeout() -> None:
     with a_fleet() as fleet:
         api, late = free_port(), free_port()
         fleet.environment["RM_SERVER_CADENCE_HEARTBEATSECONDS"] = "0.5"
-        fleet.server("--listen", f"https://127.0.0.1:{api}")
+        fleet.server("--http", f"https://127.0.0.1:{api}")
         fleet.agent("box")
         command = (sys.executable, "-Sc", LATE, str(late))
         assert fleet.rmctl("run", "--detach", "--name=late", "--", *command).code == 0
