@@ -48,7 +48,8 @@ class History:
             self.ahead.pop(name, None)
         if name not in self.ahead and (not self.ahead or name in self._retried):
             return True
-        turn = self._waiting[name] = asyncio.get_running_loop().create_future()
+        turn: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[name] = turn
         self._schedule()
         try:
             return await turn

@@ -278,5 +278,6 @@ def _find_exception_class(path: str) -> Any:
 def _exception_classes() -> list[type]:
     classes: list[type] = [Exception]
     for cls in classes:
-        classes.extend(subclass for subclass in type.__subclasses__(cls) if "_restored" not in vars(subclass))
+        subclasses: list[type] = type.__subclasses__(cls)
+        classes.extend(subclass for subclass in subclasses if "_restored" not in vars(subclass))
     return classes

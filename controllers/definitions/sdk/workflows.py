@@ -187,7 +187,7 @@ class StepExecutor:
             _inside_step.reset(token)
 
     def _read_record(self, name: str, response: Document) -> Any:
-        stored = response.get("result")
+        stored: Any = response.get("result")
         if response["next"] == "failed" and stored is None:
             raise outcomes.from_description(name, response["error"])
         if response["next"] in ("done", "failed"):
