@@ -216,6 +216,7 @@ class RolloutLaws:
                 rollout.is_active
                 and owner.spec.update.ready_timeout_seconds is not None
                 and not _is_untried(owner, jobs)
+                and not any(c.type == "Stalled" and c.reason == "InvalidSpec" for c in owner.status.conditions)
                 and not _awaits_only_dependencies(owner, jobs)
             ):
                 yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"
