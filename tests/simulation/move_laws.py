@@ -50,6 +50,9 @@ class MoveLaws:
             self.pairs[move.target] = Pair(move.source, move.target, move.strategy)
             exists = self._world.find_node(move.target_node or "") is not None
             lost = not exists or self._world.watcher.is_lost(move.target_node)
+            if job.spec.on_disconnect == "replace" and move.target_node in self._world.watcher.terminating:
+                target_agent = self._world.find_node(move.target_node or "")
+                lost = lost or (target_agent is not None and target_agent.connected_at is None)
             if move.reason.startswith(ENDED) and not lost and move.target not in self.ended:
                 self._world.fail(f"{job.ref} abandons {move.target}, which has not exited")
 
