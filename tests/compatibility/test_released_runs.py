@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.architecture.tree import ROOT
-from tests.compatibility.test_previous_release import current, previous  # noqa: F401  fixtures
+from tests.compatibility.test_previous_release import PREVIOUS, current, previous  # noqa: F401  fixtures
 from tests.support.fleet import Fleet
 from tests.support.workflow_site import WorkflowSite
 
@@ -27,12 +28,15 @@ BODY = """
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["store", pytest.param("dbos", marks=pytest.mark.night)])
 def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path, engine: str) -> None:  # noqa: F811
+    migrations = subprocess.check_output(["git", "archive", PREVIOUS.commit, "migrations"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=migrations, check=True)
     project = tmp_path / "project"
     site = WorkflowSite(current, project, engine)
     current.environment["PYTHONPATH"] = str(ROOT)
     previous.cwd = project
     previous.environment["XDG_CONFIG_HOME"] = current.environment["XDG_CONFIG_HOME"]
     released = previous.server(*site.flags)
+    assert released.line, (current.directory / "server.log").read_text()
     site.start("deploy", BODY)
     assert site.settled("deploy")["waitsFor"] == "first"
     released.popen.terminate()
