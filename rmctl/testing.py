@@ -294,14 +294,14 @@ class _Journal:
         traced = replace(workflow, run=run_async if workflow.is_async else run)
         return execute(traced, message, self._ask, clock, Cancellation()), calls
 
-    def _ask(self, message: Document) -> Document:
-        message = json.loads(canonical(message))
-        name = message["name"]
-        match message["step"]:
+    def _ask(self, request: Document) -> Document:
+        request = json.loads(canonical(request))
+        name = request["name"]
+        match request["step"]:
             case "warn":
-                self.problems.append(f'a replay of step "{name}" will lack {message["lost"]}')
+                self.problems.append(f'a replay of step "{name}" will lack {request["lost"]}')
             case "end":
-                self._records[name] = {**message, "next": "failed" if "error" in message else "done"}
+                self._records[name] = {**request, "next": "failed" if "error" in request else "done"}
             case "checkpoint" if not self.is_replaying:
                 self._records[name] = {"next": "done", "result": outcomes.encode(self._checkpoints.get(name), [])}
         return self._records.get(name, {"next": "waits" if self.is_replaying else "run"})

@@ -132,6 +132,10 @@ async def build(ctx, params):
 
 
 KILLED = """
+def worker_pid():
+    import psutil
+    return psutil.Process(os.getppid()).ppid()  # the parent is the guard
+
 def work(directory, name):
     for when in ("before", "after"):
         marker = Path(directory, f"{when}-{name}")
@@ -154,15 +158,15 @@ def build(ctx, params):
 @pytest.mark.parametrize(
     ("harness", "victim"),
     [
-        ("store", "getpid"),
-        pytest.param("dbos", "getpid", marks=pytest.mark.night),
-        pytest.param("dbos", "getppid", marks=pytest.mark.night),
+        ("store", "os.getpid"),
+        pytest.param("dbos", "os.getpid", marks=pytest.mark.night),
+        pytest.param("dbos", "worker_pid", marks=pytest.mark.night),
     ],
     indirect=["harness"],
 )
 def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(harness: HostHarness, victim: str) -> None:
     """Kills before each step's work, and again before it is recorded. DBOS is tested with both runner and worker."""
-    put(harness, KILLED + f"victim = os.{victim}\n")
+    put(harness, KILLED + f"victim = {victim}\n")
     run_id = request_run(harness)
     for _ in range(6):
         harness.host.engine.run(run_id)
