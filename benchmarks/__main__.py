@@ -28,7 +28,6 @@ SUITES = (
     "one_thread",
     "whole",
     "schedulers",
-    "streams",
     "cost",
 )
 

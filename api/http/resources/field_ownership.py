@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.resources.wire import API_VERSION
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -34,7 +33,7 @@ def owned_fields(resource: AnyResource) -> Document:
     return {
         "spec": resource.document,
         "labels": dict(resource.labels),
-        "annotations": {key: value for key, value in resource.annotations.items() if key != USER_ANNOTATION},
+        "annotations": dict(resource.annotations),
     }
 
 
