@@ -126,8 +126,6 @@ def test_stopping_either_job_ends_the_wait(fleet: ElasticFleet, stopped: str, le
     deploy(fleet)
     drain(fleet)
     fleet.apply(stopped, {"active": False, "restartedAt": rfc3339(fleet.clock.time)})
-    if stopped == CACHE:
-        fleet.exit(CACHE, 0)
     fleet.advance(2)
     assert running(fleet, "b") == left
 
