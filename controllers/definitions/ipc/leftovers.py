@@ -21,7 +21,7 @@ MARKS = range(1 << 62, (1 << 63) - 1)
 """Far above any limit that an administrator would set, and below RLIM_INFINITY."""
 LEASE_FILE = "lease"
 LEASE_MARGIN_SECONDS = 1.0
-"""Runners are killed this long before another server may take over."""
+"""The interval between killing the runners and the earliest takeover by another server."""
 
 
 class Mark:

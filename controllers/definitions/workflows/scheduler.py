@@ -24,7 +24,7 @@ from rmctl.store.workflow_steps import Superseded
 
 log = structlog.get_logger("rmctl.workflow")
 MAX_DEATHS = 20
-"""A run is marked as interrupted once its process has died this many times in a row on this server."""
+"""The number of consecutive process deaths, on one server, after which a run is marked as interrupted."""
 WORKERS = 2
 
 
