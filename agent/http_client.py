@@ -58,13 +58,6 @@ class Connection(HTTPConnection):
         else:
             self.sock = _Socket(self._deadline, socket.create_connection(self._address, self._deadline.next_timeout()))
 
-    def send_all(self, data: bytes) -> None:
-        """Send all of `data` and close the write side. The peer may stop reading early."""
-        if (stream := self.sock) is not None:
-            with suppress(OSError):
-                stream.sendall(data)
-                stream.shutdown(socket.SHUT_WR)
-
     def abort(self) -> None:
         """Abort the current call from another thread. A Unix socket connection cannot be reopened afterwards."""
         self._aborted = True

@@ -199,6 +199,7 @@ class Agent:
                 watching.start_soon(supervised, watch.run)
             await watching.start(self._images.watch)
             await watching.start(self._supervisor.blobs.watch, self._read_blob)
+            await watching.start(self._commands.streams.run, self._connection.dial_for_stream, lambda: self._credential)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             watching.start_soon(supervised, self._supervisor.networks.watch)

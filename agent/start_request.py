@@ -11,10 +11,12 @@ from rmctl.agent.container_options import ContainerOptions, options_from_documen
 from rmctl.agent.errors import InvalidSpec
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import (
+    INTERACTIVE,
     TOO_OLD_FOR_BATCH,
     TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
+    WRITABLE_DIRECTORY,
 )
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
@@ -135,6 +137,9 @@ class StartRequest:
     deferred_env: Mapping[str, str] = field(default_factory=dict)
     """The variables that reference a secret, which stay unresolved for the same reason. They are not in `env`."""
     private_network: PrivateNetwork | None = None
+    interactive: bool = False
+    """If True, the instance runs a placeholder, and `command` runs when a client attaches."""
+    writable_directory: bool = False
 
     @property
     def key(self) -> JobKey:
@@ -161,6 +166,8 @@ class StartRequest:
             "referenced_secrets": (),
             "deferred_env": {},
             "private_network": None,
+            "interactive": False,
+            "writable_directory": False,
         }
         return {
             name: _field_to_document(value)
@@ -254,6 +261,8 @@ def from_wire(start: wire.Start) -> StartRequest:
         time_limit_seconds=start.time_limit_seconds,
         unmasked_env=tuple(start.unmasked_env),
         private_network=_private_network(start) if start.HasField("private_network") else None,
+        interactive=INTERACTIVE in start.env,
+        writable_directory=WRITABLE_DIRECTORY in start.env,
     )
     _validate(request)
     for file in start.files:
@@ -289,6 +298,8 @@ def _environment(start: wire.Start) -> dict[str, str]:
         TOO_OLD_FOR_FILES: bool(start.files),
         TOO_OLD_FOR_BATCH: True,
         TOO_OLD_FOR_CONTAINER_OPTIONS: True,
+        INTERACTIVE: True,
+        WRITABLE_DIRECTORY: True,
     }
     env = {name: text for name, text in start.env.items() if not understood.get(name)}
     extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}

@@ -28,6 +28,7 @@ SUITES = (
     "one_thread",
     "whole",
     "schedulers",
+    "streams",
     "cost",
 )
 

@@ -10,7 +10,8 @@ NODES = "use `rmctl get nodes` to list machines"
 PROJECTS = "`rmctl get resources -A` lists the resources of all projects"
 APPLY = "`rmctl apply -f FILE` creates and updates resources; `rmctl init bundle NAME` prints a starter manifest"
 MIGRATE = "`rmctl migrate JOB` moves a job to another node"
-EXEC = "`rmctl exec JOB -- COMMAND` runs a command in a job's directory, without a terminal"
+SHELL = "`rmctl exec -it JOB -- sh` opens a shell in a job, and `rmctl run -it -- sh` starts a job for one"
+TUNNEL = "`rmctl port-forward JOB PORT` forwards a local port to a job"
 VERSION = "`rmctl version` and `rmctl server status` describe the server"
 
 VERBS: dict[str, str] = {
@@ -30,8 +31,8 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(
         ("enable", "disable"), "jobs start automatically; use `rmctl stop JOB` and `rmctl start JOB` to control them"
     ),
-    **dict.fromkeys(("attach", "ssh", "shell", "cp"), EXEC),
-    "port-forward": "jobs listen on their node's address; see `rmctl get jobs -o wide`",
+    **dict.fromkeys(("attach", "ssh", "shell", "debug"), SHELL),
+    **dict.fromkeys(("port", "proxy", "tunnel", "forward"), TUNNEL),
     **dict.fromkeys(("api-versions", "cluster-info"), VERSION),
     **dict.fromkeys(
         ("auth", "login", "whoami"), "`rmctl config --help` lists the commands for users, tokens and contexts"
@@ -56,14 +57,18 @@ KINDS: dict[str, str] = {
 }
 """Hints by kind."""
 
-NO_TERMINAL = "no terminal is allocated, so interactive programs do not work; use -i to pass stdin"
 SINCE = "--since takes a duration such as 1h, or a time such as 2026-01-31T10:00:00Z"
 EXTRA_ARGUMENT = "ARGUMENT"
 """The hint key for an unexpected extra argument."""
 MISSING = "MISSING"
 """The hint key for a missing required argument."""
 OPTIONS: dict[str, dict[str, str]] = {
-    "rmctl exec": {"-t": NO_TERMINAL, "--tty": NO_TERMINAL},
+    "rmctl run": {
+        "--rm": "the command is deleted after --keep; use --keep 0 to delete it immediately",
+        "--publish": "--port LOCAL:PORT forwards a local port to the command",
+        "--interactive": "use -i or --stdin",
+    },
+    "rmctl port-forward": {"--address": "local ports are always bound to 127.0.0.1"},
     "rmctl logs": {
         "--since-time": SINCE,
         "-p": "--previous prints the previous attempt",

@@ -165,6 +165,8 @@ CONTAINER_OPTIONS = "container-options"
 """The driver that marks agents with support for container options, private networks and probe timeouts."""
 ENV_REFERENCES = "env-references"
 """The driver that marks agents that substitute secrets in a job's `env`."""
+STREAMS = "streams"
+"""The driver that marks agents with support for interactive jobs, file copies and tunnels."""
 
 
 def driver_label(driver: str) -> str:
@@ -192,6 +194,8 @@ def label_text(key: str, value: str) -> str:
         return "support for container options (upgrade its agent)"
     if key == driver_label(ENV_REFERENCES):
         return "support for secret references in env (upgrade its agent)"
+    if key == driver_label(STREAMS):
+        return "support for interactive jobs and file copies (upgrade its agent)"
     noun, name = "label", key
     for prefix, word in ((CAPABILITY_PREFIX, "capability"), (DRIVER_PREFIX, "driver")):
         if key.startswith(prefix):

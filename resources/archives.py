@@ -58,13 +58,16 @@ def read_entries(blob: IO[bytes], digest: str) -> Iterator[tuple[Entry, Iterator
     try:
         with tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|", encoding="utf-8") as archive:
             for member in archive:
-                entry, size = _entry(member), size + member.size
+                entry, size = check_entry(member), size + member.size
                 if member.size < 0 or size > MAX_UNPACKED_BYTES:
                     raise InvalidArchive(f"is larger than {MAX_UNPACKED_BYTES // MIB} MiB when unpacked")
                 stream.allow(member.size)
                 content = _content(archive, member)
-                for added in _add(seen, entry):
-                    yield added, content if added is entry else iter(())
+                for added in add_entry(seen, entry):
+                    if len(seen) - 1 > MAX_ENTRIES:
+                        raise InvalidArchive(f"has more than {MAX_ENTRIES} files and directories")
+                    if (added.path, added.type) != (ROOT, "directory"):
+                        yield added, content if added is entry else iter(())
                 for _ in content:
                     pass
                 stream.allow(0)
@@ -105,7 +108,7 @@ class _Stream:
         return data
 
 
-def _entry(member: tarfile.TarInfo) -> Entry:
+def check_entry(member: tarfile.TarInfo) -> Entry:
     path, entry_type = posixpath.normpath(member.name), TYPES.get(member.type)
     if path.startswith("/") or ".." in member.name.split("/") or "\0" in path + member.linkname:
         raise InvalidArchive(f"has a path outside its directory: {member.name[:200]!r}")
@@ -125,7 +128,7 @@ def _content(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[byte
         yield data
 
 
-def _add(seen: dict[str, EntryType], entry: Entry) -> list[Entry]:
+def add_entry(seen: dict[str, EntryType], entry: Entry) -> list[Entry]:
     """Add an entry to `seen`, and return it after any parent directories that the archive has not listed."""
     if entry.path in seen:
         raise InvalidArchive(f"lists {entry.path!r} twice, or after its contents")
@@ -135,6 +138,4 @@ def _add(seen: dict[str, EntryType], entry: Entry) -> list[Entry]:
     if added[-1].path != ROOT and seen[parent] != "directory":
         raise InvalidArchive(f"has an entry below a {seen[parent]}: {entry.path!r}")
     seen.update((new.path, new.type) for new in added)
-    if len(seen) - 1 > MAX_ENTRIES:
-        raise InvalidArchive(f"has more than {MAX_ENTRIES} files and directories")
-    return [new for new in reversed(added) if (new.path, new.type) != (ROOT, "directory")]
+    return added[::-1]

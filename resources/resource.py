@@ -16,6 +16,10 @@ from rmctl.resources.names import Ref
 
 KEY_ANNOTATION = "rmctl/key"
 """The annotation that stores a resource's key if the key cannot be used as its name."""
+USER_ANNOTATION = "rmctl/user"
+"""The annotation that stores the name of the user who created a bundle. Only the server writes it."""
+METADATA_ANNOTATIONS = {KEY_ANNOTATION: "key", USER_ANNOTATION: "user"}
+"""The stored annotations that the API presents as fields of `metadata`."""
 
 
 class Spec(Frozen):
@@ -88,6 +92,11 @@ class Resource(Generic[S, T]):
     def key(self) -> str:
         """The resource's key if its name was derived from one, and otherwise its name."""
         return self.annotations.get(KEY_ANNOTATION, self.ref.name)
+
+    @property
+    def user(self) -> str | None:
+        """The user who created the bundle, or None if that was not recorded."""
+        return self.annotations.get(USER_ANNOTATION)
 
     @property
     def project(self) -> str:

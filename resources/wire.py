@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import KEY_ANNOTATION, Resource, Spec, Status
+from rmctl.resources.resource import METADATA_ANNOTATIONS, Resource, Spec, Status
 
 API_VERSION = "rmctl/v1"
 R = TypeVar("R", bound=Resource[Any, Any])
@@ -27,7 +28,7 @@ def to_wire(resource: Resource[Any, Any]) -> Document:
 def from_wire(document: Document, type_: type[R], spec: Spec, status: Status) -> R:
     """The inverse of `to_wire`. The caller must already have validated the spec and status."""
     metadata = document["metadata"]
-    key = {KEY_ANNOTATION: metadata["key"]} if "key" in metadata else {}
+    stored = {key: metadata[field] for key, field in METADATA_ANNOTATIONS.items() if field in metadata}
     deleted_at = metadata.get("deletionTimestamp")
     return type_(
         ref=Ref(document["kind"], metadata["name"], metadata.get("namespace", "")),
@@ -38,7 +39,7 @@ def from_wire(document: Document, type_: type[R], spec: Spec, status: Status) ->
         status=status,
         document=document.get("spec", {}),
         labels=metadata.get("labels", {}),
-        annotations={**metadata.get("annotations", {}), **key},
+        annotations={**metadata.get("annotations", {}), **stored},
         finalizers=tuple(metadata.get("finalizers", ())),
         owner=next((owner["uid"] for owner in metadata.get("ownerReferences", ())), None),
         created_at=instant(metadata.get("creationTimestamp", 0)),
@@ -58,11 +59,8 @@ def metadata_of(resource: Resource[Any, Any]) -> Document:
         metadata["namespace"] = resource.project
     if resource.labels:
         metadata["labels"] = dict(resource.labels)
-    annotations = dict(resource.annotations)
-    if KEY_ANNOTATION in annotations:
-        metadata["key"] = annotations.pop(KEY_ANNOTATION)
-    if annotations:
-        metadata["annotations"] = annotations
+    if resource.annotations:
+        metadata |= annotation_fields(resource.annotations)
     if resource.finalizers:
         metadata["finalizers"] = list(resource.finalizers)
     if resource.deletion_timestamp is not None:
@@ -70,6 +68,13 @@ def metadata_of(resource: Resource[Any, Any]) -> Document:
     if resource.owner:
         metadata["ownerReferences"] = [owner_reference(resource.name, resource.owner)]
     return metadata
+
+
+def annotation_fields(stored: Mapping[str, str]) -> Document:
+    """Return the `metadata` fields that a resource's stored annotations stand for."""
+    others = dict(stored)
+    fields: Document = {field: others.pop(key) for key, field in METADATA_ANNOTATIONS.items() if key in others}
+    return {**fields, "annotations": others} if others else fields
 
 
 def owner_reference(name: str, owner: str) -> Document:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from subprocess import CompletedProcess
+from threading import Thread
 from types import UnionType
-from typing import TypedDict, Unpack
+from typing import IO, Literal, TypedDict, Unpack
 
-from rmctl.cli.client import one_offs, paths
+from rmctl.cli.client import copying, one_offs, paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import target_named
+from rmctl.cli.client.stream import Stream, open_stream
+from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import describe_result
 from rmctl.cli.client.uploads import Sent
 from rmctl.cli.client.watching import Deadline
@@ -26,6 +30,7 @@ from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.streams import MAX_FRAME_BYTES, Channel, Exec
 
 __all__ = ["Client", "Error", "Failure", "Job", "Parameter", "Result"]
 Parameter = str | int | float | bool
@@ -109,6 +114,53 @@ class Client:
             raise UsageError(f"{bundle} is not a one-off command")
         return Job(bundle.name, self._flags, is_array="tasks" in entries[0])
 
+    def exec(
+        self,
+        job: Job | str,
+        command: Sequence[str],
+        *,
+        stdin: bytes | IO[bytes] = b"",
+        stdout: IO[bytes] | None = None,
+        timeout: float | None = None,
+    ) -> CompletedProcess[bytes]:
+        """Run a command in a running job. Its output is returned, unless `stdout` is a file that receives it.
+
+        After `timeout` seconds, kills the command and raises TimeoutError.
+        """
+        _check_type(command, "command", list | tuple, "a list")
+        _check_type(stdin, "stdin", bytes | io.RawIOBase | io.BufferedIOBase, "bytes or a binary file")
+        request, output, errors = Exec(tuple(command), timeout_seconds=timeout or 0), io.BytesIO(), io.BytesIO()
+        with (
+            Session(self._flags) as session,
+            open_stream(session.client, paths.item(_find_job(session, job), session.project), request) as stream,
+        ):
+            source = io.BytesIO(stdin) if isinstance(stdin, bytes) else stdin
+            Thread(target=_send_input, args=(stream, source), daemon=True).start()
+            while frame := stream.receive():
+                (errors if frame.channel is Channel.ERROR else stdout or output).write(frame.data)
+        if stream.exit.timed_out:
+            raise TimeoutError(f"{command[0]} was killed after {timeout:g} s")
+        return CompletedProcess(command, -stream.exit.signal or stream.exit.code, output.getvalue(), errors.getvalue())
+
+    def download(
+        self,
+        job: Job | str,
+        path: str,
+        destination: str | os.PathLike[str] = ".",
+        *,
+        task: int | Literal["all"] | None = None,
+    ) -> None:
+        """Copy a file or directory from a job, as `rmctl cp` does. The job may have finished."""
+        with Session(self._flags) as session:
+            copying.download(session, _find_job(session, job), path, os.fspath(destination) or ".", task, quiet=True)
+
+    def upload(
+        self, job: Job | str, source: str | os.PathLike[str], path: str = ".", *, task: int | None = None
+    ) -> None:
+        """Copy a local file or directory to a job, as `rmctl cp` does."""
+        with Session(self._flags) as session:
+            copying.upload(session, os.fspath(source), _find_job(session, job), path, task, quiet=True)
+
     def _start(self, run: OneOff, params: Sequence[Mapping[str, Parameter]] = ()) -> Job:
         with Session(self._flags) as session:
             bundle = one_offs.submit(session, run, _report_ignored)
@@ -174,6 +226,21 @@ class Job:
         """Stop the job, and delete it with its output."""
         with Session(self._flags) as session:
             one_offs.delete(session, self._bundle)
+
+
+def _find_job(session: Session, job: Job | str) -> Target:
+    from rmctl.cli.commands.port_forward import find_job
+
+    return find_job(session, job) if isinstance(job, str) else one_offs.job_of(target_named(BUNDLE, job.name))
+
+
+def _send_input(stream: Stream, source: IO[bytes]) -> None:
+    """A failed read ends the stream, because the command would mistake a half-close for the end of its input."""
+    try:
+        if all(map(stream.send, iter(lambda: source.read(MAX_FRAME_BYTES), b""))):
+            stream.close_input()
+    except (OSError, ValueError) as error:
+        stream.close(Error(f"cannot read stdin: {error}"))
 
 
 def _one_off(command: Sequence[str], options: Options) -> OneOff:

@@ -13,7 +13,7 @@ from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import KEY_ANNOTATION
-from rmctl.resources.wire import API_VERSION, owner_reference, status_document
+from rmctl.resources.wire import API_VERSION, annotation_fields, owner_reference, status_document
 from rmctl.store import resource_rows
 from rmctl.store.db.cached_resources import BY_LABEL, read_rows
 from rmctl.store.db.statements import prepared
@@ -104,7 +104,7 @@ def text_of(row: Any) -> str:
     if row.labels != "{}":
         optional += f',"labels":{row.labels}'
     if row.annotations != "{}":
-        optional += _annotations(row.annotations)
+        optional += _annotations(None, row.annotations)
     if row.finalizers != "[]":
         optional += f',"finalizers":{row.finalizers}'
     if row.deletion_timestamp is not None:
@@ -119,13 +119,9 @@ def text_of(row: Any) -> str:
     )
 
 
-def _annotations(text: str) -> str:
-    if KEY_ANNOTATION not in text:
-        return f',"annotations":{text}'
-    others = dict(resource_rows.parse_plain(None, text))
-    key = others.pop(KEY_ANNOTATION, None)
-    key_field = "" if key is None else f',"key":{quoted(key)}'
-    return f'{key_field},"annotations":{_dumps(others)}' if others else key_field
+@resource_rows.cached
+def _annotations(_model: None, text: str) -> str:
+    return f",{_dumps(annotation_fields(resource_rows.parse_plain(None, text)))[1:-1]}"
 
 
 @resource_rows.cached

@@ -4,17 +4,22 @@ Imports only the standard library, to keep runner processes small. Calls block; 
 `abort`.
 
 Every call has a deadline that covers connecting, sending and reading the whole response. The output streams of `attach`
-and `execute` are exempt once they are established, because they last as long as the process does.
+and `execute` are exempt once they are established, because they last as long as the process does. Archives of any size
+are streamed, so there the deadline applies to each chunk.
 """
 
 from __future__ import annotations
 
+import base64
 import json
+import os
+import re
+import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from http.client import HTTPException, HTTPResponse
 from io import BufferedReader
 from pathlib import Path
@@ -42,6 +47,17 @@ FRAME = struct.Struct(">B3xI")
 """The header of an output frame: the stream (stdout or stderr) and the payload length."""
 MAX_READ_BYTES = 1024 * 1024
 """Caps each read, because a read allocates the requested size and a corrupt frame header can specify up to 4 GiB."""
+CHUNK_BYTES = 256 * 1024
+DETACH_KEYS = "ctrl-^,q,7,Z,x,0,K,j,4,W,v,9,B,z,2,Q"
+"""Detaching cannot be disabled, even without a terminal, so this replaces Ctrl-P Ctrl-Q with an improbable sequence."""
+EXIT_CODE_POLL_SECONDS = (0.01, 0.05, 0.2, 0.5, 1.0, 3.0, 5.0)
+EXITS_NOT_STARTED = (126, 127)
+PODMAN_ATTACH_ERROR = re.compile(rb"Error: .*(read|write) unixpacket .*/attach: .*\n")
+"""What Podman appends to a command's output if it loses its connection to the command."""
+GO_MODE_DIRECTORY, GO_MODE_SYMLINK = 1 << 31, 1 << 27
+
+Body = Mapping[str, Any] | bytes | Iterator[bytes] | None
+"""A JSON document or a tar archive."""
 
 
 class Image(NamedTuple):
@@ -65,6 +81,13 @@ class Network(NamedTuple):
     """Whether the bridge keeps its MAC address when a container leaves."""
 
 
+class PathStat(NamedTuple):
+    """A file in a container. For a symlink, `link_target` is the absolute path that it resolves to."""
+
+    is_directory: bool
+    link_target: str
+
+
 class EngineError(Exception):
     """The engine rejected or failed a call. The message comes from the engine."""
 
@@ -78,7 +101,15 @@ class EngineTimeout(EngineUnreachable):
 
 
 class EngineNotFound(EngineError):
-    """The image, container, volume or network does not exist."""
+    """The image, container, volume, network or path does not exist."""
+
+
+class OutputIncomplete(EngineError):
+    """Podman discards the end of the output if a command exits while input is still waiting for it."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__("output may be incomplete: Podman can drop the end of it if the command leaves input unread")
+        self.code = code
 
 
 class Engine:
@@ -298,11 +329,47 @@ class Engine:
         """Return `USER` or `USER:GROUP` from the container's config or image; empty for root. Raises EngineError."""
         return _user(self._request_json("GET", f"/containers/{name}/json"))
 
+    def network_of_container(self, name: str) -> tuple[str, Mapping[str, Any]]:
+        """Return a container's network mode and its `NetworkSettings`. Raises EngineError."""
+        match self._request_json("GET", f"/containers/{name}/json"):
+            case {"HostConfig": {"NetworkMode": str(mode)}, "NetworkSettings": dict(settings)}:
+                return mode, settings
+        raise EngineUnreachable(f"{self._path} returned invalid network settings")
+
+    def is_rootless_docker(self) -> bool:
+        """Raises EngineError."""
+        info = None if self.is_podman() else self._request_json("GET", "/info")
+        return isinstance(info, dict) and "name=rootless" in (info.get("SecurityOptions") or ())
+
+    def find_path(self, name: str, path: str) -> PathStat | None:
+        """Describe a file in a container, or return None if either does not exist. Raises EngineError."""
+        try:
+            with self._request("HEAD", f"/containers/{name}/archive", {"path": path}) as response:
+                stat = json.loads(base64.urlsafe_b64decode(response.getheader("X-Docker-Container-Path-Stat", "")))
+            link_target = stat["linkTarget"] if stat["mode"] & GO_MODE_SYMLINK else ""
+            return PathStat(bool(stat["mode"] & GO_MODE_DIRECTORY), link_target)
+        except EngineNotFound:
+            return None
+        except (ValueError, KeyError, TypeError) as error:
+            raise EngineUnreachable(f"{self._path} returned an invalid description of {path}") from error
+
     def read_archive(self, name: str, path: str, max_bytes: int) -> bytes:
         """Return the first `max_bytes` of a tar archive of `path`. The container may be stopped. Raises EngineError."""
+        with self._open_archive(name, path) as response:
+            return response.read(max_bytes)
+
+    def download_archive(self, name: str, path: str) -> Generator[bytes, None, None]:
+        """Yield a tar archive of `path`, whose top-level entry has the path's last component. Raises EngineError."""
+        with self._open_archive(name, path) as response:
+            while chunk := response.read(CHUNK_BYTES):
+                yield chunk
+                self._deadline.start(self._timeout_seconds)
+
+    @contextmanager
+    def _open_archive(self, name: str, path: str) -> Iterator[HTTPResponse]:
         response = self._request("GET", f"/containers/{name}/archive", {"path": path})
         try:
-            return response.read(max_bytes)
+            yield response
         except (OSError, HTTPException) as error:
             raise self._connection_error(error) from error
         finally:
@@ -315,6 +382,25 @@ class Engine:
         A file in the archive replaces a directory of the same name, including its contents.
         """
         self._request_json("PUT", f"/containers/{name}/archive", {"path": directory}, archive)
+
+    def upload_archive(self, name: str, directory: str, chunks: Iterable[bytes]) -> None:
+        """Extract a tar archive into an existing directory. Raises EngineError.
+
+        Files and directories never replace each other. An interrupted upload can leave a partial file. The entries
+        keep their owners with Docker, whose `copyUIDGID` fails for many container users. Podman gives them
+        to the container's user.
+        """
+
+        def body() -> Iterator[bytes]:
+            for chunk in chunks:
+                self._deadline.start(self._timeout_seconds)
+                yield chunk
+
+        query = {"path": directory, "noOverwriteDirNonDir": "true"}
+        try:
+            self._request_json("PUT", f"/containers/{name}/archive", query, body())
+        finally:
+            self.close()  # the request may be unfinished
 
     def attach(self, name: str) -> Iterator[bytes]:
         """Stream a container's output until it exits. The connection cannot be reused. Raises EngineError.
@@ -331,30 +417,86 @@ class Engine:
         return b"".join(data for _, data in self._frames(response))
 
     def execute(
-        self, name: str, command: Sequence[str], stdin: bytes = b"", env: Sequence[str] = ()
+        self,
+        name: str,
+        command: Sequence[str],
+        stdin: Iterable[bytes | os.terminal_size] | None = None,
+        env: Sequence[str] = (),
+        terminal: os.terminal_size | None = None,
     ) -> Generator[tuple[int, bytes], None, int]:
         """Run a command in a running container, yielding (stream, data) pairs: 1 is stdout and 2 is stderr.
 
-        `env` holds additional variables as NAME=VALUE. The generator returns the exit code. Raises EngineError.
+        Another thread consumes `stdin`, in which a size resizes the terminal. `env` holds additional variables as
+        NAME=VALUE. The generator returns the exit code. Raises EngineError.
         """
-        settings = {"AttachStdin": bool(stdin), "AttachStdout": True, "AttachStderr": True, "Cmd": list(command)}
+        start: dict[str, Any] = {"Detach": False, "Tty": terminal is not None}
+        if terminal is not None:  # Docker reads `ConsoleSize`, and Podman `h` and `w`
+            start |= {"ConsoleSize": [terminal.lines, terminal.columns], "h": terminal.lines, "w": terminal.columns}
+        settings = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(command), "Tty": start["Tty"]}
+        if stdin is not None:
+            settings |= {"AttachStdin": True, "DetachKeys": DETACH_KEYS}
         if env:
             settings["Env"] = list(env)
         created = self._request_json("POST", f"/containers/{name}/exec", body=settings)
         try:
             exec_path = f"/exec/{created['Id']}"
-            headers = UPGRADE if stdin else {}
-            response = self._request("POST", f"{exec_path}/start", None, headers, {"Detach": False, "Tty": False})
+            response = self._request("POST", f"{exec_path}/start", None, {} if stdin is None else UPGRADE, start)
             self._deadline.clear()
-            if stdin:
-                threading.Thread(target=self._connection.send_all, args=(stdin,), daemon=True).start()
-                yield from self._frames(response.fp)
-                self._connection.close()  # an upgraded connection cannot be reused for HTTP
-            else:
+            if stdin is None:
                 yield from self._frames(response)
-            return int(self._request_json("GET", f"{exec_path}/json")["ExitCode"])
+                return self._exit_code(exec_path)
+            unread = threading.Event()
+            arguments = (self._connection.sock, exec_path, stdin, unread)
+            threading.Thread(target=self._send_input, args=arguments, daemon=True).start()
+            yield from self._attached_output(response.fp, unread, raw=start["Tty"])
+            may_be_incomplete = unread.is_set() and self._podman_version and terminal is None
+            code = self._exit_code(exec_path)
         except (KeyError, TypeError) as error:
             raise EngineUnreachable(f"{self._path} did not report the command's exit code") from error
+        if may_be_incomplete and code not in EXITS_NOT_STARTED:
+            raise OutputIncomplete(code)
+        return code
+
+    def _send_input(
+        self, stream: socket.socket, exec_path: str, stdin: Iterable[bytes | os.terminal_size], unread: threading.Event
+    ) -> None:
+        with suppress(OSError):
+            for item in stdin:
+                if isinstance(item, os.terminal_size):
+                    size = {"h": str(item.lines), "w": str(item.columns)}
+                    with suppress(EngineError), Engine(self._path) as engine:
+                        engine._request_json("POST", f"{exec_path}/resize", size)
+                    continue
+                try:
+                    stream.sendall(item)
+                except ConnectionError:
+                    return unread.set()
+            stream.shutdown(socket.SHUT_WR)
+        return None
+
+    def _attached_output(
+        self, response: BufferedReader, unread: threading.Event, *, raw: bool
+    ) -> Iterator[tuple[int, bytes]]:
+        """Yield a command's output, and set `unread` if it ends in a way that indicates unread input."""
+        try:
+            for stream, data in self._frames(response, raw=raw):
+                if self._podman_version and stream == 2 and PODMAN_ATTACH_ERROR.fullmatch(data):
+                    unread.set()
+                else:
+                    yield stream, data
+        except EngineUnreachable as error:
+            if not isinstance(error.__cause__, ConnectionResetError):
+                raise
+            unread.set()
+        finally:
+            self.close()  # an upgraded connection cannot be reused for HTTP
+
+    def _exit_code(self, exec_path: str) -> int:
+        for delay in EXIT_CODE_POLL_SECONDS:  # the state may lag behind the end of the output
+            if not (state := self._request_json("GET", f"{exec_path}/json"))["Running"]:
+                return int(state["ExitCode"])
+            time.sleep(delay)
+        raise EngineUnreachable(f"{self._path} closed the connection while the command was still running")
 
     def user_of_image(self, reference: str) -> str:
         """Return the image's default user; empty for root. Raises EngineError."""
@@ -378,7 +520,7 @@ class Engine:
         method: str,
         path: str,
         query: Mapping[str, str] | None = None,
-        body: Mapping[str, Any] | bytes | None = None,
+        body: Body = None,
         *,
         extra_seconds: float = 0.0,
     ) -> Any:
@@ -395,13 +537,13 @@ class Engine:
         path: str,
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
-        body: Mapping[str, Any] | bytes | None = None,
+        body: Body = None,
         *,
         extra_seconds: float = 0.0,
     ) -> HTTPResponse:
         """Start the deadline, send a request, and return the response with its body unread. Raises EngineError.
 
-        `body` is a JSON document or a tar archive. `extra_seconds` extends the deadline for calls that wait by design.
+        `extra_seconds` extends the deadline for calls that wait by design.
         """
         self._deadline.start(self._timeout_seconds + extra_seconds)
         target = f"{quote(path)}?{urlencode(query or {})}"
@@ -410,7 +552,8 @@ class Engine:
             if path.startswith(PODMAN_API):
                 prefix = f"/v{self._podman_version}"
             data, content_type = _encode(body)
-            self._connection.request(method, prefix + target, data, {**content_type, **(headers or {})})
+            with suppress(BrokenPipeError) if isinstance(body, Iterator) else nullcontext():  # it was rejected early
+                self._connection.request(method, prefix + target, data, {**content_type, **(headers or {})})
             response = self._connection.getresponse()
             if response.status < 400:
                 return response
@@ -468,8 +611,11 @@ class Engine:
         except (OSError, HTTPException) as error:
             raise self._connection_error(error) from error
 
-    def _frames(self, response: HTTPResponse | BufferedReader) -> Iterator[tuple[int, bytes]]:
+    def _frames(self, response: HTTPResponse | BufferedReader, *, raw: bool = False) -> Iterator[tuple[int, bytes]]:
+        """Yield (stream, data) pairs. The output of a terminal is `raw`: it has no frame headers."""
         try:
+            while raw and (data := response.read1(CHUNK_BYTES)):
+                yield 1, data
             while len(header := response.read(FRAME.size)) == FRAME.size:
                 stream, length = FRAME.unpack(header)
                 while length and (data := response.read(min(length, MAX_READ_BYTES))):
@@ -486,10 +632,10 @@ class Engine:
         return EngineUnreachable(f"cannot reach the container engine at {self._path}: {reason}")
 
 
-def _encode(body: Mapping[str, Any] | bytes | None) -> tuple[bytes | None, dict[str, str]]:
+def _encode(body: Body) -> tuple[bytes | Iterator[bytes] | None, dict[str, str]]:
     if body is None:
         return None, {}
-    if isinstance(body, bytes):
+    if isinstance(body, bytes | Iterator):
         return body, {"Content-Type": "application/x-tar"}
     return json.dumps(body).encode(), {"Content-Type": "application/json"}
 

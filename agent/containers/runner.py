@@ -3,7 +3,7 @@
 It reads a JSON request from standard input, creates the container, relays its output, and exits with its exit code.
 The container is named after the instance, which makes starting it idempotent. With the argument `clear`, the runner
 only removes the container, retrying indefinitely. With `exec FILE NAME COMMAND...`, it runs a command in the container
-and forwards standard input to it.
+and connects its own standard streams to it. If standard input is a terminal, the command gets one too.
 
 Each container has its own runner process, so this module uses only the standard library, like the shim.
 """
@@ -12,17 +12,27 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import sys
+import termios
 import threading
 import time
+import tty
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rmctl.agent.containers.engine import Engine, EngineError, EngineTimeout, EngineUnreachable
+from rmctl.agent.containers.engine import (
+    CHUNK_BYTES,
+    Engine,
+    EngineError,
+    EngineTimeout,
+    EngineUnreachable,
+    OutputIncomplete,
+)
 from rmctl.agent.containers.output import OutputRelay
 from rmctl.agent.containers.volumes import chown_empty_volumes
 from rmctl.agent.shim.files import read_json, replace_json, touch
@@ -33,6 +43,7 @@ ENGINE_OUTAGE_TIMEOUT_SECONDS = 60.0
 LOG_BYTES = 10 * 1024 * 1024
 """The size limit for the engine's own container log."""
 RETRY_DELAY_SECONDS = 0.5
+RESIZE_POLL_SECONDS = 0.1
 EXIT_FAILED = 125
 """The exit code if the container cannot be run. Matches `docker run`."""
 EXIT_KILLED = 128 + signal.SIGKILL
@@ -45,7 +56,7 @@ EXEC_ID = "RM_EXEC"
 
 def main(args: list[str]) -> int:
     if args[:1] == ["exec"]:
-        return execute(Path(args[1]), args[2], args[3:], sys.stdin.buffer.read())
+        return execute(Path(args[1]), args[2], args[3:])
     request = json.loads(sys.stdin.buffer.read())
     if args == ["clear"]:
         clear(Path(request["socket"]), request["name"])
@@ -227,7 +238,7 @@ def clear(socket: Path, name: str) -> None:
         time.sleep(RETRY_DELAY_SECONDS)
 
 
-def execute(started: Path, name: str, command: list[str], stdin: bytes) -> int:
+def execute(started: Path, name: str, command: list[str]) -> int:
     """Run a command in a container and return its exit code.
 
     `started` is the file that the runner wrote when the container started.
@@ -236,17 +247,37 @@ def execute(started: Path, name: str, command: list[str], stdin: bytes) -> int:
     if record is None:
         print("rmctl: the container is not running yet", file=sys.stderr, flush=True)
         return EXIT_FAILED
+    terminal = os.get_terminal_size(0) if os.isatty(0) else None
+    stdin: Iterator[bytes | os.terminal_size] | None = None
+    if terminal is not None:
+        tty.setraw(0, termios.TCSANOW)  # the container's terminal does the echoing and sends the signals
+        stdin = _terminal_input()
+    elif not os.path.samestat(os.fstat(0), Path(os.devnull).stat()):
+        stdin = iter(partial(os.read, 0, CHUNK_BYTES), b"")
+    env = [f"{variable}={os.environ[variable]}" for variable in (EXEC_ID, "TERM") if variable in os.environ]
     try:
         with Engine(Path(record["socket"])) as engine:
-            env = [f"{EXEC_ID}={os.environ[EXEC_ID]}"] if EXEC_ID in os.environ else []
-            running = engine.execute(name, command, stdin, env)
+            running = engine.execute(name, command, stdin, env, terminal)
             while True:
                 _write(*next(running))
     except StopIteration as finished:
         return int(finished.value)
     except EngineError as error:
-        print(f"rmctl: {error}", file=sys.stderr, flush=True)
-        return EXIT_FAILED
+        print(f"rmctl: {error}", end="\n" if terminal is None else "\r\n", file=sys.stderr, flush=True)
+        return (error.code or 1) if isinstance(error, OutputIncomplete) else EXIT_FAILED
+
+
+def _terminal_input() -> Iterator[bytes | os.terminal_size]:
+    """Yield what is typed, and the terminal's size when it changes. A resize takes effect before any later input."""
+    size = None
+    while True:
+        readable = select.select([0], [], [], RESIZE_POLL_SECONDS)[0]
+        if size != (size := os.get_terminal_size(0)):
+            yield size
+        if readable:
+            if not (data := os.read(0, CHUNK_BYTES)):
+                return
+            yield data
 
 
 def _write(stream: int, data: bytes) -> None:

@@ -12,11 +12,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from io import BytesIO
 
-from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable
+from rmctl.agent.containers.engine import Engine, EngineError, EngineNotFound, EngineUnreachable
 
 MAX_LISTING_BYTES = 64 * 1024
 """Far larger than the archive of an empty directory."""
 MAX_PASSWD_BYTES = 1024 * 1024
+ACCOUNT_FILES = {"user": "/etc/passwd", "group": "/etc/group"}
 
 
 def chown_empty_volumes(engine: Engine, container: str, paths: Iterable[str]) -> None:
@@ -31,7 +32,7 @@ def chown_empty_volumes(engine: Engine, container: str, paths: Iterable[str]) ->
         parent, name = posixpath.split(path)
         entry = tarfile.TarInfo(name)
         entry.type, entry.mode, entry.mtime = tarfile.DIRTYPE, directory.mode, directory.mtime
-        entry.uid, entry.gid = _resolve_uid(engine, container, user), directory.gid
+        entry.uid, entry.gid = _resolve_id(engine, container, "user", user), directory.gid
         try:
             engine.extract_archive(container, parent, archive_of(entry))
         except EngineUnreachable:
@@ -59,15 +60,31 @@ def _find_empty_directory(archive: bytes) -> tarfile.TarInfo | None:
     return None
 
 
-def _resolve_uid(engine: Engine, container: str, user: str) -> int:
-    if user.isdecimal():
-        return int(user)
-    archive = engine.read_archive(container, "/etc/passwd", MAX_PASSWD_BYTES)
-    with suppress(tarfile.TarError), tarfile.open(fileobj=BytesIO(archive), mode="r:") as tar:
-        entry = tar.next()
-        passwd = tar.extractfile(entry) if entry is not None and entry.isfile() else None
-        for line in passwd or ():
-            match line.decode(errors="replace").split(":"):
-                case [name, _, uid, *_] if name == user and uid.isdecimal():
-                    return int(uid)
-    raise EngineError(f'user "{user}" is not in the image\'s /etc/passwd')
+def resolve_owner(engine: Engine, container: str) -> tuple[int, int]:
+    """Return the user and group IDs that a container runs as. Raises EngineError."""
+    user, _, group = engine.user_of_container(container).partition(":")
+    uid = _resolve_id(engine, container, "user", user or "0")
+    if group:
+        return uid, _resolve_id(engine, container, "group", group)
+    groups = (fields[3] for fields in _read_accounts(engine, container, ACCOUNT_FILES["user"]) if fields[2] == str(uid))
+    return uid, next((int(gid) for gid in groups if gid.isdecimal()), 0)
+
+
+def _resolve_id(engine: Engine, container: str, kind: str, name: str) -> int:
+    if name.isdecimal():
+        return int(name)
+    for fields in _read_accounts(engine, container, ACCOUNT_FILES[kind]):
+        if fields[0] == name and fields[2].isdecimal():
+            return int(fields[2])
+    raise EngineError(f'{kind} "{name}" is not in the image\'s {ACCOUNT_FILES[kind]}')
+
+
+def _read_accounts(engine: Engine, container: str, path: str) -> list[list[str]]:
+    """Return the lines of /etc/passwd or /etc/group, each split into at least four fields."""
+    with suppress(tarfile.TarError, EngineNotFound):
+        archive = engine.read_archive(container, path, MAX_PASSWD_BYTES)
+        with tarfile.open(fileobj=BytesIO(archive), mode="r:") as tar:
+            entry = tar.next()
+            lines = tar.extractfile(entry) if entry is not None and entry.isfile() else None
+            return [line.decode(errors="replace").split(":") for line in lines or () if line.count(b":") >= 3]
+    return []

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 import structlog
 
 from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory, JobProcessRecord
+from rmctl.agent.jobs.interactive import with_command_exit
 from rmctl.agent.jobs.launch import last_shim_error
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (
@@ -84,7 +85,8 @@ def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | N
     if not alive and needs_container_removal(directory, request):
         return StoredInstance(request, replace(facts, state="stopping", at=time.time()))
     if not alive:
-        return StoredInstance(request, exited(facts, determine_exit(directory), directory.consumption()))
+        exit_record = with_command_exit(determine_exit(directory), request, directory)
+        return StoredInstance(request, exited(facts, exit_record, directory.consumption()))
     if directory.stop_requested or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
     return StoredInstance(request, facts)

@@ -22,6 +22,7 @@ from rmctl.agent.jobs import probes
 from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
 from rmctl.agent.jobs.directories import ExitFile, InstanceDirectory
 from rmctl.agent.jobs.handover import Handover
+from rmctl.agent.jobs.interactive import Attachment, with_command_exit
 from rmctl.agent.jobs.masking import EMPTY_MASK, Mask
 from rmctl.agent.jobs.pinning import Pinning
 from rmctl.agent.jobs.probes import (
@@ -53,6 +54,7 @@ KILL_DELAY_SECONDS = 15.0
 """If a job is still running this long after its grace period, the agent kills it and its shim."""
 ENGINE_CHECK_SECONDS = 5.0
 POLL_SECONDS = 0.2
+CONTAINER_POLL_SECONDS = 0.05
 REMOVE_RETRY_SECONDS = 1.0
 SLOW_START_SECONDS = 10.0
 """If an instance is not ready after this long, the reason is reported."""
@@ -92,6 +94,7 @@ class JobInstance:
         self.handover = Handover(
             directory, socket, self._report_handover, takes_over=request.takes_over, in_container=bool(engine)
         )
+        self.attachment = Attachment(directory) if request.interactive else None
         self._report = report
         self._engine = engine
         """Set if the instance is a container. The container is named after the instance ID."""
@@ -119,6 +122,10 @@ class JobInstance:
         """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
         self._inconclusive = ""
         self._watches_exit = False
+
+    @property
+    def engine(self) -> ImageManager | None:
+        return self._engine
 
     async def disown(self) -> None:
         """Release ownership of the data, so the next job with this name inherits it. Raises OSError."""
@@ -174,7 +181,8 @@ class JobInstance:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
         async with self._report_lock:
-            self.facts = exited(self.facts, exit_record, self.sampled.at_least(self.directory.consumption()))
+            reported = with_command_exit(exit_record, self.request, self.directory)
+            self.facts = exited(self.facts, reported, self.sampled.at_least(self.directory.consumption()))
             self.ended.set()
             await self._report(self.facts)
         if written is None:
@@ -186,6 +194,15 @@ class JobInstance:
         tasks.start_soon(self._probe_readiness)
         if self.request.liveness is not None:
             tasks.start_soon(self._probe_liveness, self.request.liveness)
+        if self.attachment is not None:
+            tasks.start_soon(self._stop_once_detached, self.attachment)
+
+    async def _stop_once_detached(self, attachment: Attachment) -> None:
+        reason = await attachment.await_end()
+        while True:
+            with suppress(OSError):  # the disk is full
+                return await self.stop("exited", reason, 0)
+            await anyio.sleep(WRITE_RETRY_SECONDS)
 
     async def _remove_container(self) -> None:
         """Wait for the engine to remove the container, which may still be running if the shim was killed.
@@ -223,6 +240,11 @@ class JobInstance:
             await self.change(state="stopping")
         if self._tasks is not None and not self.ended.is_set():
             self._tasks.start_soon(self._kill_after, grace + KILL_DELAY_SECONDS)
+
+    async def await_container(self) -> None:
+        """Wait until the container, if there is one, has started. It may lag behind the instance's `running` state."""
+        while self.request.image and not (self.directory.container.exists() or self.ended.is_set()):  # noqa: ASYNC110
+            await anyio.sleep(CONTAINER_POLL_SECONDS)
 
     async def signal(self, number: int) -> None:
         """Send a signal to the job's main process if it is still running. Raises EngineError."""

@@ -17,6 +17,7 @@ from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs.directories import open_directory
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, read_json, replace_json
 from rmctl.agent.start_request import JobFile
+from rmctl.agent.trees import create_file
 from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.images import JOB_DIRECTORY
 
@@ -143,7 +144,7 @@ def replace_entry(parent: int, path: str, content: Iterable[bytes] | str, mode: 
         if isinstance(content, str):
             os.symlink(content, TEMP_NAME, dir_fd=parent)
         else:
-            _create(TEMP_NAME, content, mode, parent=parent)
+            create_file(TEMP_NAME, content, mode, parent=parent)
         os.rename(TEMP_NAME, path.rpartition("/")[2], src_dir_fd=parent, dst_dir_fd=parent)
     except OSError as error:
         with suppress(OSError):
@@ -169,17 +170,6 @@ def _parent(directories: FileLocations, path: str) -> Iterator[tuple[int, str]]:
         os.close(handle)
 
 
-def _create(
-    path: str | Path, content: Iterable[bytes], mode: int, *, parent: int | None = None, owner: int | None = None
-) -> None:
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    with os.fdopen(os.open(path, flags, PRIVATE_FILE, dir_fd=parent), "wb") as file:
-        file.writelines(content)
-        if owner is not None:
-            os.fchown(file.fileno(), owner, -1)
-        os.fchmod(file.fileno(), mode)
-
-
 def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
     """Overwrite a mounted file in place, because the container would not see a replacement.
 
@@ -201,13 +191,13 @@ def _write_secret(file: JobFile, memory: Path, user: str | None) -> Path:
     path.unlink(missing_ok=True)
     uid = (user or "0").partition(":")[0]
     if user is not None and file.read_only:  # the image may switch to another user
-        _create(path, content, MOUNTED_SECRET_MODE)
+        create_file(path, content, MOUNTED_SECRET_MODE)
     elif uid == "0":
-        _create(path, content, SECRET_MODE)
+        create_file(path, content, SECRET_MODE)
     elif uid.isdecimal() and os.getuid() == 0:
-        _create(path, content, SECRET_MODE, owner=int(uid))
+        create_file(path, content, SECRET_MODE, owner=int(uid))
     else:
-        _create(path, content, MOUNTED_SECRET_MODE)
+        create_file(path, content, MOUNTED_SECRET_MODE)
     return path
 
 

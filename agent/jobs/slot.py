@@ -42,6 +42,11 @@ class SlotInstance(JobInstance):
         self._delivered = 0
         self._outputs: wire.TaskOutputs | None = None
 
+    @property
+    def task_directories(self) -> Path:
+        """The parent of each task's own directory. All versions of the files share it, so a retry finds its work."""
+        return (self.target.directory.parent if self.request.files_version else self.target.directory) / ".tasks"
+
     def create_files(self, first: TaskBatch | None) -> None:
         """Prepare the instance directory for the shim. Raises OSError."""
         with suppress(FileExistsError):
@@ -61,6 +66,7 @@ class SlotInstance(JobInstance):
             "last": batch.last,
             "send_outputs": batch.send_outputs,
             "tasks": [_task_document(self.request, task, self.target.address) for task in batch.tasks],
+            "task_directories": str(self.task_directories),
         }
         replace_json(self.directory.path / BATCH_FILE, document, sync="none")
         self._delivered = batch.number

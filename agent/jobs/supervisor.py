@@ -30,6 +30,7 @@ from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
 from rmctl.agent.jobs.instance_table import InstanceTable
+from rmctl.agent.jobs.interactive import as_launched
 from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
@@ -516,12 +517,14 @@ class Supervisor:
             fence = self.fence if request.on_disconnect == "stop" else None
             runner_input, group, limits = "", "", (request.memory_mib, instance.pinning.cpu_list)
             mounts = await self._files.write(request, directory, prepared.files)
+            if request.image and request.writable_directory:  # its parent keeps the node's other users out
+                await to_thread.run_sync(self._job_directory(request).chmod, 0o777)
             if request.image:
                 endpoint = await self._join_network(instance)
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, endpoint, has_socket=has_socket)
             elif self._cgroup_root:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
-            command = environment.with_secrets(request, prepared.secrets, self._address).command
+            command = as_launched(environment.with_secrets(request, prepared.secrets, self._address)).command
             if instance.superseded:
                 return Rejected(STOPPED_FIRST, SUPERSEDED)
             result = await to_thread.run_sync(
@@ -616,7 +619,7 @@ class Supervisor:
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
             binds.append(f"{self._socket(request).parent}:{SOCKET_DIRECTORY}:ro")
         return containers.runner_input(
-            environment.with_secrets(request, secrets, self._address),
+            as_launched(environment.with_secrets(request, secrets, self._address)),
             env | instance.pinning.env,
             engine=engine,
             image=self._images.name_for_engine(request.image, request.container.image_digest),

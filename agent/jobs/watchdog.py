@@ -1,7 +1,8 @@
 """Starts an `exec` command with a watchdog, which kills it when the agent stops waiting, even if the agent is killed.
 
 A launcher process forks the watchdog and then executes the command, so the command never runs unwatched. The watchdog
-reads from a pipe that only the agent holds open. It exits on any input, and kills the command on end of file.
+reads from a pipe that only the agent holds open. On any input it kills what is left of the command's session. On
+end of file it also kills the command inside a container.
 """
 
 from __future__ import annotations
@@ -18,20 +19,29 @@ from rmctl.agent.shim.files import memory_file
 EXIT_CANNOT_EXECUTE = 126
 LAUNCHER = f"""\
 import os, sys, _signal as signal
-pipe, variables, count = map(int, sys.argv[1:4])
-cleanup, command, group = sys.argv[4 : 4 + count], sys.argv[4 + count :], os.getpid()
+pipe, variables, count, cgroup = *map(int, sys.argv[1:4]), sys.argv[4]
+cleanup, command, session = sys.argv[5 : 5 + count], sys.argv[5 + count :], os.getpid()
+
+def kill_session(killed):
+    count = len(killed)
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        try:
+            if os.getsid(pid) == session:
+                os.kill(pid, signal.SIGKILL)
+                killed.add(pid)
+        except OSError:
+            pass
+    return len(killed) > count
 
 def watch():
     for number in range(3):
         os.dup2(os.open(os.devnull, os.O_RDWR), number)
-    if not os.read(pipe, 1):
-        try:
-            os.killpg(group, signal.SIGKILL)
-        except OSError:
-            pass
-        if cleanup:
-            signal.alarm(60)
-            os.execv(cleanup[0], cleanup)
+    has_exited, killed = os.read(pipe, 1), set()
+    while kill_session(killed):  # a shell on a terminal gives each of its jobs a process group
+        pass
+    if cleanup and not has_exited:
+        signal.alarm(60)
+        os.execv(cleanup[0], cleanup)
 
 if os.fork() == 0:  # twice, so that the command has no child that it did not start
     os.setsid()
@@ -43,6 +53,14 @@ if os.fork() == 0:  # twice, so that the command has no child that it did not st
 if os.wait()[1]:
     sys.exit({EXIT_CANNOT_EXECUTE})
 os.close(pipe)
+if os.isatty(0):
+    os.close(os.open(os.ttyname(0), os.O_RDWR))  # a session leader acquires the first terminal that it opens
+if os.path.isdir(cgroup):
+    try:
+        with open(cgroup + "/cgroup.procs", "w") as file:
+            file.write("0")
+    except OSError:
+        pass
 with open(variables, "rb") as file:
     env = dict(entry.split(b"=", 1) for entry in file.read().split(b"\\0"))
 for number in (signal.SIGPIPE, signal.SIGXFSZ):
@@ -64,10 +82,17 @@ done
 
 
 class WatchedCommand:
-    """A command in its own session, with pipes for its standard streams."""
+    """A command in its own session, with a terminal or pipes for its standard streams."""
 
     def __init__(
-        self, argv: Sequence[str], env: Mapping[str, str], cwd: Path, wrapper: Sequence[str], mark: str
+        self,
+        argv: Sequence[str],
+        env: Mapping[str, str],
+        cwd: Path,
+        wrapper: Sequence[str],
+        mark: str,
+        terminal: int | None = None,
+        cgroup: str = "",
     ) -> None:
         """`wrapper` runs a command in the job's container, if it has one. Raises OSError or ValueError.
 
@@ -79,14 +104,22 @@ class WatchedCommand:
         with os.fdopen(memory_file(os.fsencode("\0".join(map("=".join, env.items())))), "rb") as variables:
             read_end, self._pipe = os.pipe()
             handles = (read_end, variables.fileno())
+            stdio = subprocess.PIPE if terminal is None else terminal
             try:
                 self.process = subprocess.Popen(
-                    (*ISOLATED_PYTHON, LAUNCHER, *map(str, (*handles, len(cleanup))), *cleanup, *wrapper, *argv),
+                    (
+                        *ISOLATED_PYTHON,
+                        LAUNCHER,
+                        *map(str, (*handles, len(cleanup), cgroup)),
+                        *cleanup,
+                        *wrapper,
+                        *argv,
+                    ),
                     env={"PATH": os.defpath},
                     cwd=cwd,
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.PIPE,
+                    stdin=stdio,
+                    stdout=stdio,
+                    stderr=stdio,
                     pass_fds=handles,
                     start_new_session=True,
                 )

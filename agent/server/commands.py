@@ -25,6 +25,7 @@ from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
 from rmctl.agent.server.slot_commands import BATCH, SlotCommands, Step, image_request
+from rmctl.agent.server.streams import StreamDispatcher
 from rmctl.agent.shim.processes import STOPPED
 from rmctl.agent.start_request import (
     SAFE_ID,
@@ -53,6 +54,7 @@ class CommandExecutor:
         self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager, outbox: Outbox
     ) -> None:
         self._slots = SlotCommands(supervisor, outbox)
+        self.streams = StreamDispatcher(supervisor)
         self._journal = journal
         self._supervisor = supervisor
         self._tails = tails
@@ -71,13 +73,17 @@ class CommandExecutor:
         """Execute a command after all earlier commands for the same instance have finished.
 
         Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
-        numbered, so their order does not matter. Pull, Check and ReadOutput are idempotent and are not journaled.
+        numbered, so their order does not matter. Pull, Check, ReadOutput and stream commands are not journaled.
 
         `is_connected` returns True if the command's stream is still open. Once it has closed, no instance is started,
         because a newer Hello may already have reported the instance as missing.
         """
         if command.WhichOneof("action") == "exec":
             return await self._exec(command)
+        if command.WhichOneof("action") == "open_stream":
+            return _result(command.effect_id, self.streams.open(command.open_stream))
+        if command.WhichOneof("action") == "close_stream":
+            return _result(command.effect_id, self.streams.close(command.close_stream.ticket))
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":

@@ -21,6 +21,7 @@ from rmctl.agent.server.session import AgentComponents, Session
 from rmctl.api.listeners import is_loopback
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub, BlobsStub
+from rmctl.resources.streams import WINDOW_OPTIONS
 
 INITIAL_DELAY_SECONDS = 0.5
 FAST_RETRIES = 8
@@ -175,6 +176,10 @@ class ServerConnection:
             raise DownloadFailed(error.details() or error.code().name) from None
         except JoinRejected as error:
             raise DownloadFailed(str(error)) from None
+
+    async def dial_for_stream(self) -> aio.Channel:
+        """Raises OSError and JoinRejected."""
+        return await self._channel((*DOWNLOAD_OPTIONS, *WINDOW_OPTIONS))
 
     async def _channel(self, options: Sequence[tuple[str, int]]) -> aio.Channel:
         """Open a channel. Raises OSError if the server is unreachable, and JoinRejected if its CA does not match."""

@@ -17,13 +17,15 @@ from typing import Any
 
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.child import FAILED_TO_RUN, SIGNALS_TO_RESET, Child, exit_record, write_cause, write_job
-from rmctl.agent.shim.files import read_bytes
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_bytes
 from rmctl.agent.shim.monitor import JobMonitor, StopConditions, poll
 from rmctl.agent.shim.native import signal
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import SELF_CONTAINED, boottime, find_job_processes, marker, signal_each
 from rmctl.agent.shim.task_record import BATCH_FILE, TaskExit, TaskRecorder, TaskStart
 
+TASK_DIRECTORY = "/rmctl-task"
+"""The mount point of a task's own directory inside its container."""
 MAX_REASON_LENGTH = 300
 IDLE_CHECK_SECONDS = 1.0
 
@@ -93,10 +95,11 @@ class Slot:
         self._record.accept(batch)
         self._waiting = batch["tasks"][::-1]
         return_at = boottime() + self._request["slot"]
+        directories = batch.get("task_directories") or os.path.abspath(".tasks")  # an older agent does not pass it
         while self._waiting and not self._is_stopping():
             task = self._waiting.pop()
             self._record.start(TaskStart(time.time(), self._log.offset))
-            self._record.exit(self._run_task(task, return_at))
+            self._record.exit(self._run_task(task, f"{directories}/{task['index']}", return_at))
             if boottime() >= return_at:
                 break
         if self._waiting:
@@ -108,10 +111,14 @@ class Slot:
             self._record.return_remaining()
             self._record.notify_agent()
 
-    def _run_task(self, task: dict[str, Any], return_at: float) -> TaskExit:
+    def _run_task(self, task: dict[str, Any], directory: str, return_at: float) -> TaskExit:
         if "problem" in task:
             return self._not_run(task["problem"])
-        process = TaskProcess(self._directory, _task_request(self._request, task))
+        try:
+            _create_task_directory(directory, 0o777 if self._request["input"] else 0o755)
+        except OSError as error:
+            return self._not_run(f"cannot create its directory: {error.strerror}")
+        process = TaskProcess(self._directory, _task_request(self._request, task, directory))
         try:
             if (failure := process.start()) is not None:
                 return self._not_run(f"{process.program}: {failure[1]}")
@@ -122,6 +129,8 @@ class Slot:
         finally:
             process.close()
         process.finish()
+        with suppress(OSError):  # a million tasks must not leave a million empty directories
+            os.rmdir(directory)
         status = process.exit_record()
         cause, reason = process.cause or "exited", process.reason[:MAX_REASON_LENGTH]
         return TaskExit(
@@ -144,13 +153,23 @@ class Slot:
         return exit_record(0, time.time(), boottime() - self._started, "" if stop is None else stop.reason)
 
 
-def _task_request(request: dict[str, Any], task: dict[str, Any]) -> dict[str, Any]:
+def _create_task_directory(path: str, mode: int) -> None:
+    """The parent is private, so a mode that admits a container's user admits no other user of the node."""
+    with suppress(FileExistsError):
+        os.mkdir(os.path.dirname(path), PRIVATE_DIRECTORY)
+    with suppress(FileExistsError):
+        os.mkdir(path)
+        os.chmod(path, mode)
+
+
+def _task_request(request: dict[str, Any], task: dict[str, Any], directory: str) -> dict[str, Any]:
     """Return the slot's request with the task's command and variables, which go to its container if it has one."""
     if not request["input"]:
-        return {**request, "command": task["command"], "env": _task_environment(request["env"], task)}
+        return {**request, "command": task["command"], "env": _task_environment(request["env"], task, directory)}
     runner = json.loads(request["input"])
     container = runner["container"]
-    env = _task_environment(dict(entry.split("=", 1) for entry in container["Env"]), task)
+    env = _task_environment(dict(entry.split("=", 1) for entry in container["Env"]), task, TASK_DIRECTORY)
+    container["HostConfig"]["Binds"].append(f"{directory}:{TASK_DIRECTORY}:z")
     container["Env"] = [f"{name}={value}" for name, value in env.items()]
     if task["command"]:
         container["Cmd"] = task["command"]
@@ -160,9 +179,9 @@ def _task_request(request: dict[str, Any], task: dict[str, Any]) -> dict[str, An
     return {**request, "input": json.dumps(runner)}
 
 
-def _task_environment(env: dict[str, str], task: dict[str, Any]) -> dict[str, str]:
+def _task_environment(env: dict[str, str], task: dict[str, Any], directory: str) -> dict[str, str]:
     """Secrets and rmctl's variables override the job's own, as in any other instance."""
-    return {**task["env"], **env, **task["provided"]}
+    return {**task["env"], **env, **task["provided"], "RM_TASK_DIR": directory}
 
 
 class TaskProcess(Child):

@@ -11,11 +11,13 @@ from google.protobuf.message import DecodeError
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.slots import batch_to_wire, outputs_from_wire, progress_from_wire
 from rmctl.api.proto.translate import (
+    INTERACTIVE,
     MAX_HANDOVER_BYTES,
     TOO_OLD_FOR_BATCH,
     TOO_OLD_FOR_CONTAINER_OPTIONS,
     TOO_OLD_FOR_FILES,
     TOO_OLD_FOR_HANDOVER,
+    WRITABLE_DIRECTORY,
     instance_from_wire,
     inventory_from_wire,
 )
@@ -328,6 +330,8 @@ def _start(command: StartJob) -> wire.Start:
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
             **({TOO_OLD_FOR_BATCH: ""} if spec.needs_batch_agent else {}),
             **({TOO_OLD_FOR_CONTAINER_OPTIONS: ""} if spec.needs_container_options else {}),
+            **({INTERACTIVE: ""} if spec.interactive else {}),
+            **({WRITABLE_DIRECTORY: ""} if spec.writable_directory else {}),
         },
         secret_env=dict(command.secrets),
         unmasked_env=[name for name, variable in spec.secret_env.items() if not variable.mask],

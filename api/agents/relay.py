@@ -1,4 +1,4 @@
-"""Forwards `exec` and log reads to the server that holds the node's stream.
+"""Forwards `exec`, log reads and stream commands to the server that holds the node's stream.
 
 Requests travel at most one hop.
 """
@@ -6,6 +6,7 @@ Requests travel at most one hop.
 from __future__ import annotations
 
 import hmac
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -20,10 +21,11 @@ from pydantic import BaseModel, ConfigDict
 from rmctl.api.agents.service import MAX_MESSAGE_BYTES
 from rmctl.api.certificate_authority import SERVER_NAME
 from rmctl.api.listeners import listener
-from rmctl.controllers.providers.agent_commands import Command, ExecJob, ReadOutput
+from rmctl.controllers.providers.agent_commands import CloseStream, Command, ExecJob, OpenStream, ReadOutput
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
+from rmctl.resources.streams import WINDOW_OPTIONS
 from rmctl.store.cluster import servers, streams
 from rmctl.store.errors import Failed
 from rmctl.store.store import Store
@@ -36,13 +38,14 @@ OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
+Relayed = ExecJob | ReadOutput | OpenStream | CloseStream
 
 
 class RelayRequest(BaseModel):
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
     node: str
-    command: ExecJob | ReadOutput
+    command: Relayed
     seconds: float
 
 
@@ -92,7 +95,7 @@ class Relay:
             )
         if other is None:
             return self._connections.send(node, command, seconds=seconds)
-        assert isinstance(command, ExecJob | ReadOutput), "effects are claimed by their node's server"
+        assert isinstance(command, Relayed), "effects are claimed by their node's server"
         request = RelayRequest(node=node, command=command, seconds=seconds).model_dump_json().encode()
         try:
             with self._dial(other.address) as channel:
@@ -105,14 +108,18 @@ class Relay:
             )
         return decode_result(reply)
 
-    def _dial(self, address: str) -> grpc.Channel:
+    def dial_for_stream(self, address: str) -> aio.Channel:
+        channel: aio.Channel = self._dial(address, aio, (*OPTIONS, *WINDOW_OPTIONS))
+        return channel
+
+    def _dial(self, address: str, api: Any = grpc, options: Sequence[tuple[str, object]] = OPTIONS) -> Any:
         if address.startswith("unix:"):
-            return grpc.insecure_channel(f"unix:{quote(address.removeprefix('unix:'))}", OPTIONS)
+            return api.insecure_channel(f"unix:{quote(address.removeprefix('unix:'))}", options)
         other = listener(address)
         if not other.tls:
-            return grpc.insecure_channel(other.address, OPTIONS)
-        options = (*OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
-        return grpc.secure_channel(other.address, grpc.ssl_channel_credentials(self._ca), options)
+            return api.insecure_channel(other.address, options)
+        options = (*options, ("grpc.ssl_target_name_override", SERVER_NAME))
+        return api.secure_channel(other.address, grpc.ssl_channel_credentials(self._ca), options)
 
     async def _serve(self, request: bytes, context: aio.ServicerContext[bytes, bytes]) -> bytes:
         metadata: Any = context.invocation_metadata()

@@ -40,14 +40,16 @@ from rmctl.api.agents.messages import (
 )
 from rmctl.api.agents.old_agents import Translator, translator_for
 from rmctl.api.agents.reports import AgentFacts, Report, ReportResult, SlotUpdate
+from rmctl.api.agents.streams import stream_command_to_wire
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
-from rmctl.controllers.providers.agent_commands import Command, ForgetJob
+from rmctl.controllers.providers.agent_commands import CloseStream, Command, ForgetJob, OpenStream
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.records.task_report import SlotProgress
+from rmctl.resources.streams import WINDOW_OPTIONS
 from rmctl.store.errors import StoreError, StreamMoved
 from rmctl.store.notifications import EffectsResumed, StreamOwned
 from rmctl.store.store import Store
@@ -74,7 +76,7 @@ OPTIONS = (
     ("grpc.max_metadata_size", MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", MAX_METADATA_BYTES),
     ("grpc.so_reuseport", 0),
-    ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat triggers a needless bandwidth probe
+    *WINDOW_OPTIONS,  # with a variable window, every heartbeat would also trigger a bandwidth probe
     ("grpc.http2.min_ping_interval_without_data_ms", 1000),
 )
 log = structlog.get_logger("rmctl.agents")
@@ -149,6 +151,7 @@ class AgentService:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._server: aio.Server | None = None
         self._streams: set[_Stream] = set()
+        self._cleanups: set[asyncio.Task[None]] = set()
         self._resyncs = 0
         self.ports: tuple[int, ...] = ()
 
@@ -245,14 +248,23 @@ class AgentService:
                 failures.extend(group.exceptions)
         finally:
             self._streams.discard(stream)
-            with anyio.CancelScope(shield=True):
-                await stream.wait_for_reports()
-                async with lock:
-                    if self._connections.unregister(hello.node, stream):
-                        log.info("node disconnected", node=hello.node)
-                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._disconnect_limiter)
+            # When the agent goes away, gRPC cancels this task natively, which no cancel scope can shield against.
+            cleanup = asyncio.create_task(self._disconnect(hello.node, stream, lock))
+            self._cleanups.add(cleanup)
+            cleanup.add_done_callback(self._cleanups.discard)
+            await asyncio.shield(cleanup)
         if failures:
             raise failures[0]
+
+    async def _disconnect(self, node: str, stream: _Stream, lock: asyncio.Lock) -> None:
+        await stream.wait_for_reports()
+        async with lock:
+            if self._connections.unregister(node, stream):
+                log.info("node disconnected", node=node)
+                try:
+                    await to_thread.run_sync(self._facts.disconnected, node, limiter=self._disconnect_limiter)
+                except StoreError as error:
+                    log.warning("cannot write to the store", error=str(error))
 
     async def _hello(self, requests: Requests) -> Hello:
         with anyio.move_on_after(HELLO_TIMEOUT_SECONDS):
@@ -507,7 +519,10 @@ class _Stream:
         await self._drained.wait()
 
     def deliver(self, command: Command) -> None:
-        self._from_thread(wire.Down(command=self._to_wire(command)))
+        message = (
+            stream_command_to_wire(command) if isinstance(command, OpenStream | CloseStream) else self._to_wire(command)
+        )
+        self._from_thread(wire.Down(command=message))
 
     def close(self, reason: str) -> None:
         self._from_thread(StreamEnded(grpc.StatusCode.UNAVAILABLE, reason))

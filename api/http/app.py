@@ -36,6 +36,7 @@ from rmctl.api.http.operations.removal import RemovalRoutes
 from rmctl.api.http.operations.scaling import ScaleRoutes
 from rmctl.api.http.operations.secrets import SecretRoutes
 from rmctl.api.http.operations.server import ServerRoutes
+from rmctl.api.http.operations.streams import StreamRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.usage import UsageRoutes
 from rmctl.api.http.operations.users import UserRoutes
@@ -68,7 +69,8 @@ def build(services: Services) -> Starlette:
     """Build the application. Call `app.state.hub.close()` before shutdown to close all open streams."""
     threads = Threads(services.store)
     hub = Hub(services.store)
-    metrics = Metrics(services, threads, hub)
+    streams = StreamRoutes(services, threads)
+    metrics = Metrics(services, threads, hub, lambda: streams.open_streams)
     refused_requests = DeniedRequestLog(threads)
     records = RecordRoutes(threads, hub)
 
@@ -118,6 +120,7 @@ def build(services: Services) -> Starlette:
         *SecretRoutes(services, threads).routes(),
         *BlobRoutes(services, threads).routes(),
         *ExecRoutes(services, threads).routes(),
+        *streams.routes(),
         *BackupRoutes(services, threads).routes(),
         *DiagnosisRoutes(services, threads).routes(),
         *ReplayRoutes(services, threads).routes(),
@@ -131,6 +134,7 @@ def build(services: Services) -> Starlette:
         lifespan=lifespan,
     )
     app.state.hub = hub
+    app.state.streams = streams
     app.state.threads = threads
     app.state.services = services
     app.add_middleware(

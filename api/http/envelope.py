@@ -15,7 +15,7 @@ from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
 from rmctl.resources.model import describe_type
 from rmctl.resources.names import KIND, Ref, job_key, key_problem, label_problem, to_wire_name
 from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
-from rmctl.resources.resource import KEY_ANNOTATION
+from rmctl.resources.resource import KEY_ANNOTATION, USER_ANNOTATION
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION
 
@@ -31,7 +31,7 @@ TOP_FIELDS = ("apiVersion", "kind", "metadata", "spec", "status")
 METADATA_FIELDS = ("name", "project", "namespace", "labels", "annotations", "uid", "resourceVersion")
 SERVER_FIELDS = (
     "generation", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "finalizers",
-    "ownerReferences", "managedFields", "selfLink", "key",
+    "ownerReferences", "managedFields", "selfLink", "key", "user",
 )  # fmt: skip
 ANNOTATION = re.compile(
     r"(?:[a-z0-9](?:[-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?", re.ASCII
@@ -93,6 +93,8 @@ def read(
     annotations = _string_map(metadata, "annotations", errors)
     errors += _label_problems(labels)
     errors += _annotation_problems(annotations)
+    if USER_ANNOTATION in annotations:
+        errors.append(FieldError(f"metadata.annotations.{USER_ANNOTATION}", "reserved: the server sets metadata.user"))
     version = resource_version(metadata.get("resourceVersion"), errors)
     uid = metadata.get("uid")
     if uid is not None and not isinstance(uid, str):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -64,7 +64,7 @@ REJECTED_BY_AGENT = "JOB_REJECTED"
 class Metrics:
     """Serves `/metrics` and counts HTTP responses."""
 
-    def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
+    def __init__(self, services: Services, threads: Threads, hub: Hub, job_streams: Callable[[], float]) -> None:
         self._services = services
         self._threads = threads
         self._counters = Counters(services.store)
@@ -79,6 +79,7 @@ class Metrics:
         ready.set_function(lambda: float(services.ready()))
         streams = Gauge("rm_http_streams", "Open watch and log streams.", registry=self._registry)
         streams.set_function(lambda: hub.open_streams)
+        Gauge("rm_streams", "Open streams into jobs.", registry=self._registry).set_function(job_streams)
         self._moves = MoveMetrics(services.store, self._registry)
 
     def routes(self) -> list[Route]:

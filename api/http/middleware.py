@@ -9,6 +9,7 @@ import hashlib
 import hmac
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import structlog
 from starlette.datastructures import Headers
@@ -114,6 +115,8 @@ class AuthMiddleware:
             hint = "rmctl open" if page else ""
             return self._deny(scope, Problem(401, "Unauthorized", "a valid token is required", hint=hint))
         scope["state"]["caller"] = caller
+        if scope["path"].endswith("/stream"):  # RevocableStream cannot see an upgraded connection
+            scope["state"]["identify"] = partial(self._identify, scope)
         return None
 
     async def _log_in(self, scope: Scope, token: str) -> Response:

@@ -1,4 +1,4 @@
-"""Extends Uvicorn's HTTP/1.1 protocol to pass the peer's identity to the application."""
+"""Extends Uvicorn's HTTP/1.1 protocol to pass the peer's identity to the application, and to allow upgrades."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import asyncio
 import pwd
 import socket
 import struct
+from collections.abc import Mapping
 from typing import NamedTuple
 
+from starlette.requests import ClientDisconnect
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 CREDENTIALS = struct.Struct("3i")
+READ_AHEAD_BYTES = 256 * 1024
 
 
 class Peer(NamedTuple):
@@ -22,13 +25,39 @@ class Peer(NamedTuple):
 
 
 class PeerProtocol(H11Protocol):
-    """Sets `state["peer"]` on Unix sockets, and `state["certificate"]` (DER) for a valid client certificate."""
+    """Sets `state["peer"]` on Unix sockets, and `state["certificate"]` (DER) for a valid client certificate.
+
+    `state["upgrade"]` takes the connection over from Uvicorn, whose internals this relies on.
+    """
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         set_tcp_nodelay(transport)
-        identity = {"peer": peer_of(transport), "certificate": certificate_of(transport)}
+        identity = {"peer": peer_of(transport), "certificate": certificate_of(transport), "upgrade": self.upgrade}
         self.app_state = {**self.app_state, **{key: value for key, value in identity.items() if value is not None}}
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.app_state = {}  # breaks the reference cycle
+
+    def _unsupported_upgrade_warning(self) -> None:
+        """Routes decide which upgrades they support."""
+
+    def upgrade(self, headers: Mapping[str, str]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Respond with 101 to a request whose body has been read. The caller must close the connection."""
+        if self.transport.is_closing():
+            raise ClientDisconnect
+        self.connections.discard(self)
+        self.cycle.response_started = self.cycle.response_complete = True
+        reader = asyncio.StreamReader(READ_AHEAD_BYTES)
+        protocol = asyncio.StreamReaderProtocol(reader)
+        self.transport.set_protocol(protocol)
+        protocol.connection_made(self.transport)
+        self.flow.resume_reading()
+        reader.feed_data(self.conn.trailing_data[0])
+        lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        self.transport.write(f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n{lines}\r\n".encode())
+        return reader, asyncio.StreamWriter(self.transport, protocol, reader, self.loop)
 
 
 def set_tcp_nodelay(transport: asyncio.BaseTransport) -> None:

@@ -144,6 +144,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     **_action("promote", "operator", "promote"),
     **_action("removal", "admin", "force the removal of"),
     **_action("exec", "admin", "run commands in"),
+    **_action("stream", "operator", "enter"),  # the route limits operators to their own jobs
     f"{ROOT}/nodes/drain": {"POST": Permission("operator", "drain nodes", dry_run=True)},
     f"{ROOT}/nodes/interrupt": {"POST": Permission("operator", "interrupt nodes")},
     f"{ROOT}/nodes/uncordon": {"POST": Permission("operator", "uncordon nodes", dry_run=True)},

@@ -36,6 +36,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
 if TYPE_CHECKING:  # the cryptography library is slow to import, and only needed for TLS
+    from rmctl.api.agents.streams import Switchboard
     from rmctl.api.certificate_authority import Authority
 
 
@@ -163,5 +164,9 @@ class Services:
     """Returns a custom kind's schema in a project, from its definition file. Raises Undefined."""
     shapes: Callable[[], Sequence[KindSchema]] = tuple
     """Returns the schemas of the custom kinds that have the same definition file in all projects."""
+    switchboard: Switchboard | None = None
+    """Opens streams into jobs. None if this server has no node connections."""
+    stream_bytes_per_second: float = 0
+    """The rate that all streams share; 0 is unlimited."""
     execute: Executor | None = None
     """Runs a command in a job's environment, or reads its output. None if this server has no node connections."""

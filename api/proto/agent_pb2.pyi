@@ -54,6 +54,11 @@ Global___State: _TypeAlias = State  # noqa: Y015
 
 @_typing.final
 class BlobRequest(_message.Message):
+    """The service rmctl.agent.v1.Streams has one bidirectional method, Attach, which an agent calls on a new connection in
+    response to OpenStream. It is not declared here, because its messages are not protocol buffers: each is one frame, as
+    defined in resources/streams.py. Its metadata holds the `ticket`, and the node's secret as `credential-bin`.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CREDENTIAL_FIELD_NUMBER: _builtins.int
@@ -1140,6 +1145,8 @@ class Command(_message.Message):
     START_SLOTS_FIELD_NUMBER: _builtins.int
     RUN_TASKS_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    OPEN_STREAM_FIELD_NUMBER: _builtins.int
+    CLOSE_STREAM_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1175,6 +1182,10 @@ class Command(_message.Message):
         or DEFERRED with the code JOB_REJECTED_NO_PROGRAM. Sent only to agents of version 0.3 or later.
         """
 
+    @_builtins.property
+    def open_stream(self) -> Global___OpenStream: ...
+    @_builtins.property
+    def close_stream(self) -> Global___CloseStream: ...
     def __init__(
         self,
         *,
@@ -1194,12 +1205,14 @@ class Command(_message.Message):
         start_slots: Global___StartSlots | None = ...,
         run_tasks: Global___RunTasks | None = ...,
         check: Global___Start | None = ...,
+        open_stream: Global___OpenStream | None = ...,
+        close_stream: Global___CloseStream | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "exec", b"exec", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -2174,6 +2187,64 @@ class Exec(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Exec: _TypeAlias = Exec  # noqa: Y015
+
+@_typing.final
+class OpenStream(_message.Message):
+    """Call Streams/Attach, and serve the request there. This is not an effect, and is not journaled."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    PING_SECONDS_FIELD_NUMBER: _builtins.int
+    ticket: _builtins.str
+    """Valid once, for this node, for 10 seconds."""
+    instance_id: _builtins.str
+    """The instance may have exited."""
+    request: _builtins.str
+    """The client's request, in JSON."""
+    ping_seconds: _builtins.float
+    @_builtins.property
+    def folder(self) -> Global___JobFolder: ...
+    def __init__(
+        self,
+        *,
+        ticket: _builtins.str = ...,
+        instance_id: _builtins.str = ...,
+        folder: Global___JobFolder | None = ...,
+        request: _builtins.str = ...,
+        ping_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "instance_id", b"instance_id", "ping_seconds", b"ping_seconds", "request", b"request", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenStream: _TypeAlias = OpenStream  # noqa: Y015
+
+@_typing.final
+class CloseStream(_message.Message):
+    """Cancel an Attach call, whose end the agent cannot see while it is not reading. This is not journaled."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: _builtins.int
+    ticket: _builtins.str
+    def __init__(
+        self,
+        *,
+        ticket: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CloseStream: _TypeAlias = CloseStream  # noqa: Y015
 
 @_typing.final
 class Forget(_message.Message):

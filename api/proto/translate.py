@@ -42,6 +42,9 @@ A job can be assigned to a cloud instance before its agent has connected and rep
 """
 TOO_OLD_FOR_CONTAINER_OPTIONS = "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS"
 """Like `TOO_OLD_FOR_BATCH`, but for the `container-options` driver."""
+INTERACTIVE = "RM_AGENT_TOO_OLD_FOR_INTERACTIVE_JOBS"
+WRITABLE_DIRECTORY = "RM_AGENT_TOO_OLD_FOR_WRITABLE_DIRECTORIES"
+"""Like `TOO_OLD_FOR_BATCH`. For an agent that knows them, these two variables also turn the feature on."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}

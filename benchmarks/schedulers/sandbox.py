@@ -20,10 +20,12 @@ SCRATCH = "/var/tmp"
 LOG_TAIL_CHARACTERS = 2000
 
 
-def run_isolated(scenario: str, system: str, scale: float = 1) -> dict[str, float]:
+def run_isolated(
+    scenario: str, system: str, scale: float = 1, module: str = "benchmarks.schedulers.scenarios"
+) -> dict[str, float]:
     """Return the scenario's measurements. Prints the system's logs and raises CalledProcessError if it fails."""
     unshare = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child")
-    command = (*unshare, sys.executable, "-m", "benchmarks.schedulers.scenarios", scenario, system, str(scale))
+    command = (*unshare, sys.executable, "-m", module, scenario, system, str(scale))
     with tempfile.TemporaryDirectory(prefix="bench", dir=SCRATCH) as directory:
         try:
             output = subprocess.check_output(command, cwd=directory, env=_environment(directory), text=True)
@@ -51,7 +53,7 @@ def _environment(home: str) -> dict[str, str]:
 def prepare_namespaces() -> None:
     """Set up the namespaces from their first process. Exits if it is called anywhere else."""
     if os.getpid() != 1 or [name for _, name in socket.if_nameindex()] != ["lo"]:
-        sys.exit("a scenario must run in its own namespaces; use ./dev bench schedulers")
+        sys.exit("a scenario must run in its own namespaces; use ./dev bench")
     for command in (
         "ip link set lo up",
         "mount --make-rprivate /",

@@ -11,8 +11,9 @@ import socket
 import ssl
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
+from email.message import Message
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, RemoteDisconnected
-from io import BytesIO
+from io import BufferedReader, BytesIO
 from pathlib import Path
 from typing import IO, Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
@@ -71,6 +72,14 @@ class UnixConnection(HTTPConnection):
         except OSError:
             self.close()
             raise
+
+
+class _UnbufferedResponse(HTTPResponse):
+    """Reads nothing beyond the response, because another protocol may follow it."""
+
+    def begin(self) -> None:
+        self.fp = BufferedReader(self.fp.detach(), 1)
+        super().begin()
 
 
 class ServerFacts:
@@ -193,6 +202,17 @@ class Client:
         finally:
             connection.close()
 
+    def upgrade(self, path: str, body: object, protocol: str) -> tuple[socket.socket, Message]:
+        """POST on a new connection, and switch it to `protocol`. Return its socket and the response headers."""
+        upgrade = {"Connection": "Upgrade", "Upgrade": protocol}
+        with closing(self._connect()) as connection:
+            connection.response_class = _UnbufferedResponse
+            with self._request_on_new(connection, "POST", path, body, "application/json", upgrade) as response:
+                if response.status != 101:
+                    raise _error_of(response, self._parse_object(self._read_body(response)))
+                upgraded, connection.sock = connection.sock, None
+                return upgraded, response.headers
+
     def close(self) -> None:
         if self._connection is not None:
             self._connection.close()
@@ -249,13 +269,20 @@ class Client:
         return self._request_on_new(self._connection, method, target, body, content_type)
 
     def _request_on_new(
-        self, connection: HTTPConnection, method: str, target: str, body: object, content_type: str
+        self,
+        connection: HTTPConnection,
+        method: str,
+        target: str,
+        body: object,
+        content_type: str,
+        extra: Mapping[str, str] | None = None,
     ) -> HTTPResponse:
         """Send the first request on a new connection."""
         try:
-            return self._request(connection, method, target, body, content_type)
+            return self._request(connection, method, target, body, content_type, extra)
         except _ConnectionClosed as error:
-            self.close()
+            if connection is self._connection:
+                self.close()
             if self.address.scheme == "http" and self._expects_tls():
                 raise Unreachable(messages.NO_TLS.format(address=self.address)) from None
             raise self._connection_lost(error) from None
@@ -328,10 +355,16 @@ class Client:
         return context
 
     def _request(
-        self, connection: HTTPConnection, method: str, target: str, body: object, content_type: str
+        self,
+        connection: HTTPConnection,
+        method: str,
+        target: str,
+        body: object,
+        content_type: str,
+        extra: Mapping[str, str] | None = None,
     ) -> HTTPResponse:
         headers = {"Accept": "application/json", "User-Agent": f"rmctl/{VERSION}", STORED_NAMES_HEADER: "true"}
-        headers |= self.extra_headers
+        headers |= {**self.extra_headers, **(extra or {})}
         data: IO[bytes] | bytes | None
         if isinstance(body, Upload):
             data, headers["Content-Length"] = body.file, str(body.size)

@@ -1,9 +1,7 @@
-"""`rmctl logs` and `rmctl exec`: print a job's output, and run a command in its environment."""
+"""`rmctl logs`: prints a job's output."""
 
 from __future__ import annotations
 
-import base64
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from queue import Queue
@@ -17,32 +15,23 @@ from rmctl.cli.client.fetching import fetch, fetch_all, select_jobs
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, jobs, parse_job_reference
+from rmctl.cli.client.targets import Target, parse_job_reference
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.timed_output import Period
 from rmctl.cli.commands.timed_logs import TimedRequest, print_timed
-from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, UsageError
+from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.durations import parse_duration
-from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.terminal import on_terminal, print_info, safe_lines, warn
+from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.logs import TAIL_BYTES, gap_warning, report_earlier_attempt, report_omissions, write_log
 from rmctl.cli.views.wire import Document, metadata, spec
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.attempts import generation_of
-from rmctl.resources.records.exits import signal_name
 
 Write = Callable[[str], None]
 MAX_FOLLOWED = 64
-EXEC_TIMEOUT = "60s"
-MAX_EXEC_SECONDS = 600.0
-MAX_STDIN_BYTES = 1024 * 1024
-OUTPUT_TRUNCATED = "{command} printed more than 512 KiB; the output was truncated"
-OUTPUT_TRUNCATED_HINT = "redirect the output to a file in the job's directory, or reduce it with gzip or tail"
 SLOT_HINT = "showing only the array's latest slot; use --task INDEX or --failed to select tasks"
-RECONNECT_SECONDS = 45.0
-"""Added to the command's timeout, since the node may have to reconnect first."""
 
 
 def logs(
@@ -340,70 +329,3 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
         write(part.decode("utf-8", "backslashreplace"))
     report_omissions(key, query, headers, is_empty=empty)
     return 0
-
-
-def execute(
-    context: typer.Context,
-    words: Annotated[list[str], typer.Argument(metavar="JOB -- COMMAND [ARGUMENT]...", help="job and command")],
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="command timeout, at most 10m")] = EXEC_TIMEOUT,
-    stdin: Annotated[bool, typer.Option("-i", "--stdin", help="pass stdin to the command, at most 1 MiB")] = False,
-) -> int:
-    """Run a command in a job's directory and environment, with secrets masked in its output.
-
-    Exits with the command's exit code, 128 plus the signal number if it was killed, or 7 on timeout. Prints at most
-    512 KiB each of stdout and stderr, and exits 1 if the output was truncated.
-    """
-    session: Session = context.obj
-    output_format = session.output("json")
-    timeout_seconds = parse_duration(timeout, "--timeout")
-    if timeout_seconds > MAX_EXEC_SECONDS:
-        raise UsageError(f"--timeout {timeout}: must be at most 10m")
-    target, command = _split_job_and_command(words)
-    body = {"command": command, "timeoutSeconds": timeout_seconds, "input": _read_stdin() if stdin else ""}
-    path = f"{paths.item(target, session.project)}/exec"
-    response = session.client.send("POST", path, body, timeout_seconds=timeout_seconds + RECONNECT_SECONDS)
-    if output_format:
-        emit_json(response)
-    else:
-        _write_output(sys.stdout, str(response.get("stdout") or ""), raw=not on_terminal())
-        _write_output(sys.stderr, str(response.get("stderr") or ""), raw=not sys.stderr.isatty())
-    if response.get("timedOut"):
-        raise TimedOut(f"{command[0]} timed out after {timeout} and was killed")
-    if response.get("signal"):
-        print_info(f"rmctl: {command[0]} was killed by {signal_name(response['signal'])}")
-        return 128 + int(response["signal"])
-    code = int(response.get("code") or 0)
-    if response.get("truncated") and code == 0:
-        raise CliError(OUTPUT_TRUNCATED.format(command=command[0]), hint=OUTPUT_TRUNCATED_HINT)
-    if response.get("truncated"):
-        warn(OUTPUT_TRUNCATED.format(command=command[0]))
-    return code
-
-
-def _split_job_and_command(words: list[str]) -> tuple[Target, list[str]]:
-    job_arg_count = 2 if words[0] in (JOB.name, JOB.plural, *JOB.short) else 1
-    command = words[job_arg_count:]
-    if not command:
-        raise UsageError("a command is required: rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
-    return jobs(words[:job_arg_count])[0], command
-
-
-def _read_stdin() -> str:
-    data = sys.stdin.buffer.read(MAX_STDIN_BYTES + 1)
-    if len(data) > MAX_STDIN_BYTES:
-        raise UsageError("stdin exceeds the limit of 1 MiB")
-    return base64.b64encode(data).decode()
-
-
-def _write_output(stream: object, text: str, *, raw: bool) -> None:
-    """Decode base64 output and write it to the stream, escaping control characters unless `raw` is true."""
-    data = base64.b64decode(text)
-    if not data:
-        return
-    buffer = getattr(stream, "buffer", None)
-    stream.flush()  # type: ignore[attr-defined]
-    if raw and buffer is not None:
-        buffer.write(data)
-        buffer.flush()
-    else:
-        stream.write(safe_lines(data.decode("utf-8", "backslashreplace").replace("\r\n", "\n")))  # type: ignore[attr-defined]

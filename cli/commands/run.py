@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from collections.abc import Sequence
@@ -12,14 +13,19 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.job_output import stream_output
+from rmctl.cli.client.job_settings import copy_settings
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.one_offs import FINISHED, await_end, delete, job_of, submit
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.tunnels import forwarding_if_possible, parse_forward
 from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
+from rmctl.cli.commands.exec import require_terminal, run_in_job
+from rmctl.cli.commands.port_forward import find_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
-from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
+from rmctl.cli.commands.run_fetch import fetch_after, with_time_to_fetch
+from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
 from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff
 from rmctl.cli.output.durations import parse_duration, parse_time_limit
 from rmctl.cli.output.progress import LineProgress
@@ -28,9 +34,11 @@ from rmctl.cli.views.wire import Document, blocker, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.exits import legacy_cause, signal_name
+from rmctl.resources.streams import Exec
 
 TIME_LIMIT_EXIT_CODE = 124
 """As in timeout(1)."""
+GPUS = re.compile(r"(?:([A-Za-z0-9][-A-Za-z0-9_.]*):)?([0-9]{1,9})")
 STARTED = ("running", "stopping", "completed", "dropped")
 REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
@@ -56,9 +64,26 @@ def run(
     cpu: Annotated[float, typer.Option(metavar="VCPU", help="vCPU that the command needs")] = DEFAULT_VCPU,
     memory: Annotated[int, typer.Option(metavar="MIB", min=0, help="memory that the command needs, in MiB")] = 0,
     cores: Annotated[int, typer.Option(metavar="N", min=0, help="number of logical CPUs to pin the command to")] = 0,
-    gpus: Annotated[int, typer.Option(metavar="N", min=0, help="number of whole GPUs that the command needs")] = 0,
+    gpus: Annotated[
+        str, typer.Option(metavar="[MODEL:]N", help="number of whole GPUs that the command needs, such as 2 or H100:2")
+    ] = "0",
     env: Annotated[
         list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="environment variable; repeatable")
+    ] = None,
+    secret_env: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=SECRET/KEY", help="variable from a secret; repeatable")
+    ] = None,
+    like: Annotated[
+        str, typer.Option(metavar="JOB", help="job whose image, user, pool, variables and files to use")
+    ] = "",
+    stdin: Annotated[bool, typer.Option("-i", "--stdin", help="pass stdin, and bypass the job's log")] = False,
+    tty: Annotated[bool, typer.Option("-t", "--tty", help="run in a terminal, and bypass the job's log")] = False,
+    port: Annotated[
+        list[str] | None, typer.Option(metavar="[LOCAL:]PORT", help="port to forward to the command; repeatable")
+    ] = None,
+    results: Annotated[
+        list[str] | None,
+        typer.Option("--fetch", metavar="PATH", help="file or directory to download at the end; repeatable"),
     ] = None,
     send: Annotated[
         str, typer.Option(metavar="DIRECTORY", help="directory to upload and run in, without what Git ignores")
@@ -102,18 +127,19 @@ def run(
 ) -> int:
     """Run a command on a node, print its output, and exit with its exit code.
 
-    Ctrl-C stops the command. It keeps running if the connection is lost, and a drain allows it to finish. Exits with
-    128 plus the signal number if the command is killed, 124 at its time limit, 7 if it cannot be scheduled within
-    --timeout, and 8 if no node can start it, it is evicted, or its dependency fails. An array prints its progress
-    instead of its output, and exits 1 if a task fails. Without --retries, nothing is run twice.
+    Ctrl-C stops the command. Without -i or -t, it keeps running if the connection is lost. A drain allows it to finish.
+    Exits with 128 plus the signal number if the command is killed, 124 at its time limit, 7 if it cannot be scheduled
+    within --timeout, and 8 if no node can start it, it is evicted, or its dependency fails. An array prints its
+    progress instead of its output, and exits 1 if a task fails. Without --retries, nothing is run twice.
     """
     session: Session = context.obj
     session.output()
-    if not (command or image):
+    if not command and (stdin or tty or not image):
         raise UsageError("a command is required: rmctl run -- COMMAND [ARGUMENT]...")
     timeout_seconds = parse_duration(timeout, "--timeout") if timeout else None
     if node and nodes is not None and nodes > 1:
         raise UsageError(f"--node cannot be combined with --nodes {nodes}, which uses a separate node for each rank")
+    forwards, (gpu_model, gpu_count) = [parse_forward(word) for word in port or ()], _parse_gpus(gpus)
     one_off = OneOff(
         command=command or (),
         name=name,
@@ -123,8 +149,13 @@ def run(
         cpu=cpu,
         memory_mib=memory,
         cores=cores,
-        gpus=gpus,
+        gpus=gpu_count,
+        gpu_model=gpu_model,
         env=_environment(env or ()),
+        secret_env=dict(map(_parse_secret_variable, secret_env or ())),
+        ports=list(dict.fromkeys(forward.port for forward in forwards)),
+        fetch=results or (),
+        interactive=stdin or tty,
         keep_seconds=parse_duration(keep, "--keep") if keep else None,
         send=send,
         time_limit_seconds=parse_time_limit(time_limit, "--time") if time_limit else None,
@@ -133,9 +164,13 @@ def run(
         nodes=nodes,
         array=parse_array(array, param or (), retries, max_failures),
     )
-    if one_off.array is not None and nodes is not None:
-        raise UsageError("--nodes cannot be combined with --array or --param")
-    bundle = submit(session, one_off, lambda sent: print_info(str(sent)), is_attached=not detach)
+    _check_combinations(one_off, detach=detach)
+    if tty:
+        require_terminal()
+    if like:
+        like_pool, inherited = copy_settings(session, find_job(session, like))
+        one_off = one_off._replace(inherited=inherited, pool=pool or ("" if node else like_pool))
+    bundle = submit(session, with_time_to_fetch(one_off), lambda sent: print_info(str(sent)), is_attached=not detach)
     if detach:
         out(str(bundle))
     if (detach or one_off.array is not None) and not keep:  # its output is not printed here
@@ -145,13 +180,58 @@ def run(
         print_info(f"Next: {_next_step(session, one_off, bundle)}")
         return 0
     try:
-        return _attach(session, one_off, bundle, timeout_seconds)
-    except KeyboardInterrupt:
+        _await_start(session, job_of(bundle), timeout_seconds)
+    except (KeyboardInterrupt, Stalled, TimedOut):
         _cancel(session, one_off, bundle)
         raise
 
+    def follow() -> int:
+        try:
+            with forwarding_if_possible(session, job_of(bundle), forwards):
+                if one_off.interactive:
+                    return _interact(session, bundle, Exec(tuple(one_off.command[:1]), tty=tty, main=True), stdin=stdin)
+                return _follow(session, one_off, bundle)
+        except KeyboardInterrupt:
+            _cancel(session, one_off, bundle)
+            raise
+
+    return fetch_after(follow, session, one_off, bundle) if one_off.fetch else follow()
+
+
+def _check_combinations(one_off: OneOff, *, detach: bool) -> None:
+    is_array, is_gang = one_off.array is not None, one_off.nodes is not None
+    if is_array and is_gang:
+        raise UsageError("--nodes cannot be combined with --array or --param")
+    if (one_off.interactive or one_off.ports) and (is_array or is_gang):
+        raise UsageError("-i, -t and --port apply to a single job, not with --array, --param or --nodes")
+    if detach and (one_off.interactive or one_off.fetch):
+        hint = "use `rmctl exec` or `rmctl cp` on the detached job"
+        raise UsageError("-i, -t and --fetch cannot be combined with --detach", hint=hint)
+    if both := one_off.env.keys() & one_off.secret_env.keys():
+        raise UsageError(f"{min(both)} is set by both --env and --secret-env")
+    for path in one_off.fetch:
+        if not path or path.startswith(("/", "~")) or ".." in path.split("/"):
+            raise UsageError(f'--fetch "{path}": must be a relative path inside the working directory')
+
+
+def _parse_gpus(text: str) -> tuple[str, int]:
+    match = GPUS.fullmatch(text)
+    if match is None:
+        raise UsageError(f'--gpus "{text}": expected N or MODEL:N, such as 2 or H100:2')
+    return match[1] or "", int(match[2])
+
+
+def _parse_secret_variable(assignment: str) -> tuple[str, Document]:
+    name, _, source = assignment.partition("=")
+    secret, _, key = source.partition("/")
+    if not (name and secret and key):  # the rest is not quoted, because it may be the secret itself
+        raise UsageError("--secret-env: must be NAME=SECRET/KEY, such as PGPASSWORD=db/password")
+    return name, {"secret": secret, "key": key}
+
 
 def _next_step(session: Session, one_off: OneOff, bundle: Target) -> str:
+    if one_off.ports:
+        return session.command("port-forward", bundle.name, *map(str, one_off.ports))
     if one_off.array is not None:
         return session.command("tasks", bundle.name)
     return session.command("logs", bundle.name if one_off.nodes is None else f"{bundle.name}/{JOB_NAME}", "-f")
@@ -164,17 +244,30 @@ def _environment(assignments: Sequence[str]) -> dict[str, str]:
     return dict(assignment.split("=", 1) for assignment in assignments)
 
 
-def _attach(session: Session, one_off: OneOff, bundle: Target, timeout_seconds: float | None) -> int:
-    """Wait for the command to start, follow it until it exits, and return its exit code."""
-    job = job_of(bundle)
+def _interact(session: Session, bundle: Target, request: Exec, *, stdin: bool) -> int:
+    """Run the command over a stream. Only the job knows whether a time limit or an eviction has ended it."""
     try:
-        _await_start(session, job, timeout_seconds)
-    except (Stalled, TimedOut):
-        _cancel(session, one_off, bundle)
+        code = run_in_job(session, job_of(bundle), request, stdin=stdin)
+    except ApiStatusError:
+        job = fetch(session, job_of(bundle))
+        if status(job).get("phase") in FINISHED:  # for example, it has never started because a dependency failed
+            return _exit_code(job) or FAILED
         raise
+    try:
+        (job,) = await_end(session, bundle, Deadline(OUTPUT_TIMEOUT_SECONDS))
+    except TimeoutError:
+        return code
+    last = status(job).get("lastExit") or {}
+    return code if last.get("cause") == "exited" else _exit_code(job)
+
+
+def _follow(session: Session, one_off: OneOff, bundle: Target) -> int:
+    """Follow the command until it exits, and return its exit code."""
     if one_off.array is not None:
         return follow_array(session, bundle)
-    output = OutputPrinter(session, job)
+    if one_off.has_secrets and not on_terminal():
+        warn("secret values in the output are replaced with ***; to write the output unchanged, add -i")
+    output = OutputPrinter(session, job_of(bundle))
     document = _print_output(session, bundle, output)
     if one_off.nodes is not None:
         document = _deciding_rank(session, bundle)

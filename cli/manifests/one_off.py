@@ -59,11 +59,25 @@ class OneOff(NamedTuple):
     """Each is BUNDLE or BUNDLE/JOB, optionally followed by a colon and a goal."""
     nodes: int | None = None
     array: Array | None = None
+    gpu_model: str = ""
+    secret_env: Mapping[str, Document] = {}
+    ports: Sequence[int] = ()
+    """The ports that the command listens on."""
+    fetch: Sequence[str] = ()
+    interactive: bool = False
+    inherited: Mapping[str, Any] = {}
+    """The fields copied from another job. The other options take precedence."""
 
     @property
     def is_batch(self) -> bool:
         options = (self.time_limit_seconds, self.priority, self.nodes, self.array)
-        return bool(self.send or self.after or self.gpus) or any(option is not None for option in options)
+        return bool(self.send or self.after or self.gpus or self.fetch) or any(option is not None for option in options)
+
+    @property
+    def has_secrets(self) -> bool:
+        files = self.inherited.get("files", {}).values()
+        has_secret_file = any(isinstance(file, dict) and "secret" in file for file in files)
+        return bool(self.secret_env or self.inherited.get("secretEnv") or has_secret_file)
 
     @property
     def retention_seconds(self) -> float:
@@ -73,7 +87,10 @@ class OneOff(NamedTuple):
 
 
 class Resolved(NamedTuple):
-    """The values that come from the server, the file system or a random choice. `port` is used only by a gang."""
+    """The values that come from the server, the file system or a random choice.
+
+    `port` is a gang's port, or the first of the loopback ports on which a container's `ports` are published.
+    """
 
     name: str
     pool: str
@@ -95,20 +112,30 @@ def bundle_of(run: OneOff, resolved: Resolved) -> Document:
 
 def _entry(run: OneOff, resolved: Resolved) -> Document:
     references = set() if run.array is None else run.array.references
+    inherited = run.inherited
+    image = run.image or inherited.get("image")
+    ports = _host_ports(run, resolved.port, in_container=bool(image))
     requirements = {
         "requiredCapacity": run.cpu,
         "requiredMemoryMiB": run.memory_mib,
         **({"requiredCores": run.cores} if run.cores else {}),
-        **({"devices": [{"class": "gpu", "count": run.gpus}]} if run.gpus else {}),
-        **({} if run.nodes is None else {"requiredHostPorts": [f"{resolved.port}/tcp"]}),
+        **({"devices": [_gpus(run)]} if run.gpus else {}),
+        **({"requiredHostPorts": ports} if ports else {}),
         "onRuntimeFailure": "drop",
     }
+    files = {**inherited.get("files", {}), **({ROOT: {"blob": resolved.blob}} if resolved.blob else {})}
+    own_directory = JOB_DIRECTORY if image else None
     optional = {
         "command": [_verbatim(argument, references) for argument in run.command] or None,
-        "image": run.image or None,
+        "image": image,
+        "container": inherited.get("container"),
+        "parameters": inherited.get("parameters"),
+        "secretEnv": {**_without(inherited.get("secretEnv", {}), run.env), **run.secret_env} or None,
+        "interactive": run.interactive or None,
+        "writableDirectory": bool(run.fetch) or None,
         "node": run.node or None,
-        "files": {ROOT: {"blob": resolved.blob}} if resolved.blob else None,
-        "workingDir": JOB_DIRECTORY if resolved.blob and run.image else None,
+        "files": files or None,
+        "workingDir": own_directory if resolved.blob or run.fetch else inherited.get("workingDir"),
         "timeLimitSeconds": run.time_limit_seconds,
         "after": dict(resolved.after) or None,
         "afterUids": dict(resolved.after_uids) or None,
@@ -118,11 +145,30 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
     return {
         "jobName": JOB_NAME,
         **{field: value for field, value in optional.items() if value is not None},
-        "env": {name: _verbatim(value, references) for name, value in run.env.items()},
+        "env": _without(inherited.get("env", {}), run.secret_env)
+        | {name: _verbatim(value, references) for name, value in run.env.items()},
         "runToCompletion": True,
         "log": {"keepMiB": LOG_RETENTION_MIB},
         "requirements": requirements,
     }
+
+
+def _host_ports(run: OneOff, first: int, *, in_container: bool) -> list[str]:
+    """A process reserves its ports. A container's are published because a rootless engine has no other route."""
+    if run.nodes is not None:
+        return [f"{first}/tcp"]
+    if in_container:
+        return [f"127.0.0.1:{first + index}:{port}/tcp" for index, port in enumerate(run.ports)]
+    return [f"{port}/tcp" for port in run.ports]
+
+
+def _gpus(run: OneOff) -> Document:
+    models = ", ".join(dict.fromkeys((run.gpu_model, run.gpu_model.upper())))
+    return {"class": "gpu", "count": run.gpus, **({"selector": f"gpuModel in ({models})"} if models else {})}
+
+
+def _without(variables: Document, names: Collection[str]) -> Document:
+    return {name: value for name, value in variables.items() if name not in names}
 
 
 def _verbatim(text: str, references: Collection[str]) -> str:

@@ -9,8 +9,10 @@ from types import TracebackType
 from typing import Self
 
 from rmctl.cli.output.terminal import print_info, supports_color
+from rmctl.resources.quantities import format_bytes
 
 REPEAT_SECONDS = 30.0
+BAR_WIDTH = 24
 
 
 class Progress:
@@ -92,6 +94,15 @@ class LiveProgress(Progress):
 
     def _show(self, name: str, state: str) -> None:
         """Do nothing, since the next refresh draws the new state."""
+
+
+def transfer_bar(done_bytes: int, total_bytes: int) -> str:
+    """Draw a transfer's progress, or only state it if the total is unknown or has been exceeded."""
+    if not 0 < done_bytes <= total_bytes:
+        return format_bytes(done_bytes)
+    filled, empty = "█░" if (sys.stderr.encoding or "").lower().startswith("utf") else "#-"
+    bar = (filled * (BAR_WIDTH * done_bytes // total_bytes)).ljust(BAR_WIDTH, empty)
+    return f"{bar} {format_bytes(done_bytes)} of {format_bytes(total_bytes)}"
 
 
 def open_progress(*, live: bool = True, lines: bool = True) -> Progress:

@@ -19,6 +19,7 @@ import uvicorn
 
 from rmctl.api.agents import service
 from rmctl.api.agents.blob_downloads import BlobDownloads
+from rmctl.api.agents.streams import Switchboard
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.operations.undo_watcher import UndoWatcher
@@ -120,6 +121,8 @@ class Server:
         self._secrets = cluster.secrets if cluster else _secret_files(self._store, directory / "secrets")
         self._relay = cluster.relay(self._connections, self._authority) if cluster else None
         cadence = settings.cadence
+        dial = self._relay.dial_for_stream if self._relay else None
+        self._switchboard = Switchboard(self._store, self._execute, dial, cadence.heartbeat_seconds)
         driver = AgentDriver(
             self._connections, secrets=self._secrets.value, texts=self._find_text, seconds=cadence.answer_seconds
         )
@@ -178,7 +181,8 @@ class Server:
         self._catalogs.start()
         token = _listener_token(self._settings.directory) if http else ""
         credentials = self._authority.grpc_credentials() if self._authority else None
-        extra_handlers = [BlobDownloads(self._store).handler(), *([self._relay.handler()] if self._relay else [])]
+        extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
+        extra_handlers += [self._relay.handler()] if self._relay else []
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
         if self._cluster:
             await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
@@ -231,6 +235,7 @@ class Server:
         self._ready = False
         await self.finish_work()
         app.state.hub.close()
+        await app.state.streams.close()
         await self._agents.stop(grace=2.0)
         for server, _ in serving:
             server.should_exit = True
@@ -341,6 +346,8 @@ class Server:
             shape=self._definitions.shapes.find_shape,
             shapes=self._definitions.shapes.list_shared,
             execute=self._execute,
+            switchboard=self._switchboard,
+            stream_bytes_per_second=settings.stream_mib_per_second * MIB,
             resumed=self._agents.resync,
             strays=self._agents.strays,
             compare_machines=self._audit.compare,

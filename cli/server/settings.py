@@ -203,6 +203,8 @@ class ServerSettings(Frozen):
     """`auto` selects text on a terminal and JSON otherwise."""
     log_level: Literal["debug", "info"] = "info"
     """`debug` also logs every successful reconcile and effect."""
+    stream_mib_per_second: Annotated[Number, Field(alias="streamMiBPerSecond", ge=0, le=1_048_576)] = 50
+    """The rate that all of this server's streams into jobs share. 0 is unlimited."""
     cadence: Cadence = Cadence()
     blobs: Blobs = Blobs()
     placement: Placement = Placement()

@@ -17,6 +17,7 @@ from rmctl.placement import (
     CONTAINER_OPTIONS,
     ENV_REFERENCES,
     PROCESS,
+    STREAMS,
     Amounts,
     DeviceView,
     Shape,
@@ -71,6 +72,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         BATCH: True,
         CONTAINER_OPTIONS: True,
         ENV_REFERENCES: True,
+        STREAMS: True,
         CONTAINER: machine.containers,
     }
     drivers = [driver for driver, is_enabled in enabled.items() if is_enabled]

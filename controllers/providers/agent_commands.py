@@ -215,6 +215,28 @@ class ExecJob:
 
 
 @dataclass(frozen=True)
+class OpenStream:
+    """Have the agent attach to a stream. `request` is JSON. As with ExecJob, no effect is stored."""
+
+    effect: str
+    ticket: str = field(repr=False)
+    instance: str
+    project: str
+    job: str
+    job_uid: str
+    request: str = field(repr=False)
+    ping_seconds: float
+    fingerprint: str = ""
+
+
+@dataclass(frozen=True)
+class CloseStream:
+    effect: str
+    ticket: str = field(repr=False)
+    fingerprint: str = ""
+
+
+@dataclass(frozen=True)
 class Handover:
     """One step of a handover, in which a job's new instance takes over producing output from its old instance.
 
@@ -289,6 +311,8 @@ Command = (
     | StopJob
     | ForgetJob
     | ExecJob
+    | OpenStream
+    | CloseStream
     | Handover
     | WriteFiles
     | PullImage

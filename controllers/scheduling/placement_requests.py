@@ -17,6 +17,7 @@ from rmctl.placement import (
     CONTAINER_OPTIONS,
     ENV_REFERENCES,
     PROCESS,
+    STREAMS,
     WHOLE,
     Amounts,
     Ask,
@@ -191,6 +192,7 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
     labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
     labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
     labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}
+    labels |= {driver_label(STREAMS): ANY_VALUE for spec in group if spec.interactive or spec.writable_directory}
     containers = (spec.container for spec in group if spec.container is not None)
     return labels | {permission_label(name): ANY_VALUE for container in containers for name in container.permissions}
 

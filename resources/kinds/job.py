@@ -99,6 +99,10 @@ class JobSpec(Work, Spec):
     """The entry's `singleUse`."""
     run_to_completion: Bool = False
     """The entry's `runToCompletion`."""
+    interactive: Bool = False
+    """The entry's `interactive`."""
+    writable_directory: Bool = False
+    """The entry's `writableDirectory`."""
     time_limit_seconds: TimeLimit | None = None
     """How long each attempt may run."""
     gang_size: Annotated[Int, Field(ge=1)] | None = None
@@ -160,7 +164,7 @@ class JobSpec(Work, Spec):
     def runs_to_completion(self) -> bool:
         """Whether the job does finite work, so a running instance is allowed to finish."""
         is_batch = self.time_limit_seconds is not None or self.tasks is not None or self.gang_size is not None
-        return self.run_to_completion or self.is_cron or is_batch
+        return self.run_to_completion or self.interactive or self.is_cron or is_batch
 
     @property
     def shares_replica(self) -> bool:

@@ -642,6 +642,11 @@ class JobEntry(GivenWork):
     run_to_completion: Bool = False
     """Whether the job does finite work. Drains, updates and restarts let a running instance finish, as they do for a
     cron job. Cannot be combined with `restartOn: always`."""
+    interactive: Bool = False
+    """Run `command` only once `rmctl run -i` or `-t` has attached to it, and end the job with that connection. Implies
+    `runToCompletion`."""
+    writable_directory: Bool = False
+    """Let every user in the container write to the job's directory. Set by `rmctl run --fetch`."""
     gang: Bool = False
     """Place, start and restart the entry's `count` jobs as a whole, and tell each one its rank. Implies
     `runToCompletion`."""
@@ -670,6 +675,8 @@ class JobEntry(GivenWork):
         if len(member_name(self.job_name, self.job_count)) > MAX_LABEL:
             longest = MAX_LABEL - len(member_name("", self.count))
             raise InvalidField("jobName", f"must be at most {longest} characters with count: {self.count}")
+        if self.interactive and (self.tasks is not None or self.gang or self.schedule is not None):
+            raise InvalidField("interactive", "cannot be combined with tasks, gang or schedule")
         if self.after and self.schedule is not None:
             raise InvalidField("after", "cannot be combined with schedule")
         if self.job_name in self.co_locate_with:

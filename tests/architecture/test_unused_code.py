@@ -20,7 +20,7 @@ LOADED_BY_NAME = {
     "store/cluster/postgres/dialect.py: Dialect",
 }
 CALLED_BY_LIBRARIES = re.compile(
-    r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|capture_signals|collect|emit|find_spec|get_data|get_filename"
+    r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|_unsupported_upgrade_warning|capture_signals|collect|emit|find_spec|get_data|get_filename"
     r"|handle_error|log_message|processing_version"
 )
 

@@ -72,6 +72,9 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     until(lambda: output(current, "logs", "site/web"), lambda log: log == "hello world\n")
     assert output(previous, "logs", "site/web") == "hello world\n"
     assert previous.rmctl("exec", "site/web", "--", "sh", "-c", "exit 9").code == 9
+    code, out, err = current.rmctl("exec", "site/web", "--", "cat", "greeting")
+    assert (code, out, "the agent on box is too old for this request, so secrets are" in err) == (0, "hello", True)
+    assert current.rmctl("exec", "site/web", "--timeout", "0", "--", "true").code == 3
     assert output(previous, "get", "jobs").splitlines()[1].split()[0] == "job/site/primary/web"
     assert "box" in output(previous, "describe", "job/site/primary/web")
 

@@ -200,6 +200,36 @@ async def test_a_command_returns_its_result_or_unknown_if_the_stream_closes(worl
     assert responses == [Applied("e1"), Unknown("the stream closed before a response arrived")]
 
 
+async def test_a_node_that_goes_away_while_its_reports_are_being_stored_is_disconnected(
+    world: World, monkeypatch: pytest.MonkeyPatch
+):
+    """gRPC cancels the session while it is waiting for the store. Its commands must not wait for their timeouts."""
+    waiting, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_slow_store(_stream: object) -> None:
+        waiting.set()
+        await cancelled.wait()
+
+    async def session(*args: Any) -> None:
+        try:
+            await serve(*args)
+        finally:
+            cancelled.set()
+
+    serve = AgentService._session
+    monkeypatch.setattr(AgentService, "_session", session)
+    monkeypatch.setattr("rmctl.api.agents.service._Stream.wait_for_reports", wait_for_slow_store)
+    async with a_channel(world) as channel:
+        call = AgentsStub(channel).Session()
+        await call.write(a_hello())
+        await call.read()
+        await world.until(lambda _tx: world.facts.arrivals["node-a"])
+        await call.done_writing()
+        await waiting.wait()
+        call.cancel()
+        await world.until(lambda _tx: not world.connections.connected("node-a"))
+
+
 async def test_only_the_owner_can_access_the_socket(world: World):
     socket_stat = await anyio.Path(world.socket.removeprefix("unix:")).stat()
     assert socket_stat.st_mode & 0o777 == 0o600

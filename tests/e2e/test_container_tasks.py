@@ -85,3 +85,15 @@ async def test_a_task_container_is_measured_and_is_removed_if_its_shim_dies(serv
     ended = await array.exit()
     assert (executed.executed.output, outcomes(ended.progress)) == (b"0\n", [(0, "shimLost"), (1, "returned")])
     assert (ended.consumption.peak_memory_bytes > 6_000_000, site.podman("ps", "--all", "--quiet")) == (True, "")
+
+
+async def test_any_user_of_an_image_can_write_to_its_own_task_directory(server: ScriptedServer, site: Site) -> None:
+    script = 'echo $RM_TASK_DIR; busybox ls $RM_TASK_DIR; echo >"$RM_TASK_DIR/from-$RM_TASK_INDEX"'
+    array = Array.of(server, script, image=f"{site.registry}/shell:1", container=wire.Container(user="1234"))
+    assert await run(array, a_batch(1, [0]), a_batch(2, [1]), a_batch(3, [0])) == [
+        (0, b"/rmctl-task\n"),
+        (0, b"/rmctl-task\n"),
+        (0, b"/rmctl-task\nfrom-0\n"),
+    ]
+    await array.run(a_batch(4, [], last=True))
+    await array.exit()

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from rmctl.agent.containers.engine import FRAME, PULL_TIMEOUT_SECONDS, Engine, EngineError, EngineTimeout
-from rmctl.agent.containers.volumes import chown_empty_volumes
+from rmctl.agent.containers.volumes import chown_empty_volumes, resolve_owner
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\n\r\n"
@@ -211,3 +211,25 @@ def test_a_volume_in_a_read_only_container_is_chowned_from_inside(tmp_path: Path
     assert requests[-1].line == "PUT /v1.45/containers/c/archive?path=%2Fvar%2Fdb"
     entry = tarfile.TarInfo.frombuf(requests[-1].body[: tarfile.BLOCKSIZE], "utf-8", "strict")
     assert (requests[-1].body[:2], entry.isdir(), entry.uid) == (b"/\0", True, 1000)
+
+
+PASSWD = archive("passwd", text=b"root:x:0:0::/:\nbroken\napp:x:70:71::/:\n")
+
+
+@pytest.mark.parametrize(
+    ("user", "archives", "owner"),
+    [
+        ("", [PASSWD], (0, 0)),
+        ("1000:5", [], (1000, 5)),
+        ("70", [PASSWD], (70, 71)),
+        ("1000", [b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"], (1000, 0)),
+        ("app", [PASSWD, PASSWD], (70, 71)),
+        ("app:staff", [PASSWD, archive("group", text=b"staff:x:50:\n")], (70, 50)),
+    ],
+)
+def test_the_containers_user_is_resolved_in_its_own_account_files(
+    tmp_path: Path, user: str, archives: list[bytes], owner: tuple[int, int]
+):
+    responses = [ping(), response({"Config": {"User": user}}), *archives]
+    with scripted(tmp_path / "s", *responses), Engine(tmp_path / "s") as engine:
+        assert resolve_owner(engine, "c") == owner

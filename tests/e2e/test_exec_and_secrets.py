@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import getpass
 import json
 import os
@@ -59,6 +60,11 @@ def vault() -> Iterator[Vault]:
         yield Vault(fleet, server, agent)
 
 
+def stdout_of(printed: str) -> str:
+    """Return the command's output from what `exec -o json` printed."""
+    return base64.b64decode(json.JSONDecoder().raw_decode(printed)[0]["stdout"]).decode()
+
+
 def test_exec_runs_in_the_job_and_propagates_the_exit_code(vault: Vault) -> None:
     result = vault.rmctl("exec", "vault/primary/main", "--", "sh", "-c", "echo out; echo err >&2; exit 7")
     assert result == (7, "out\n", "err\n")
@@ -79,10 +85,10 @@ def test_exec_does_not_wait_for_background_children(vault: Vault) -> None:
 
 def test_truncated_output_is_a_failure(vault: Vault) -> None:
     """A script must not mistake a partial dump for a complete one. The command's own exit code takes precedence."""
-    result = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000")
-    assert (result.code, len(result.out)) == (1, 512 * 1024)
+    result = vault.rmctl("exec", JOB, "-o", "json", "--", "sh", "-c", "seq 1 200000")
+    assert (result.code, len(stdout_of(result.out))) == (1, 512 * 1024)
     assert result.err.startswith("rmctl: error: sh printed more than 512 KiB; the output was truncated\nhint: ")
-    result = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000; exit 7")
+    result = vault.rmctl("exec", JOB, "-o", "json", "--", "sh", "-c", "seq 1 200000; exit 7")
     assert (result.code, result.err) == (7, "rmctl: warning: sh printed more than 512 KiB; the output was truncated\n")
 
 
@@ -139,14 +145,15 @@ def test_exec_rejects_an_unknown_job_and_invalid_arguments(vault: Vault) -> None
         'rmctl: error: (NotFound) job "vault/backup/main" not found in project default\n',
     )
     assert vault.rmctl("exec", JOB).code == 2
-    assert vault.rmctl("exec", JOB, "--timeout", "11m", "--", "true").code == 2
+    assert vault.rmctl("exec", JOB, "-o", "json", "--timeout", "11m", "--", "true").code == 2
 
 
 @pytest.mark.req("S19", "T57")
 def test_a_secret_is_masked_unless_it_is_too_short(vault: Vault) -> None:
     expected = "key ***, tea for two and ok ok\n******\n"
     assert vault.rmctl("logs", "vault/main").out == expected
-    result = vault.rmctl("exec", JOB, "--", "sh", "-c", "echo $KEY; env")
+    result = vault.rmctl("exec", JOB, "-o", "json", "--", "sh", "-c", "echo $KEY; env")
+    result = result._replace(out=stdout_of(result.out))
     assert result.out.startswith("***\n")
     assert SENTINEL not in result.out
     assert "***" in vault.rmctl("why", JOB).out or "key" not in vault.rmctl("why", JOB).out

@@ -135,6 +135,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                     "rmctl/driver.container-options",
                     "rmctl/driver.env-references",
                     "rmctl/driver.process",
+                    "rmctl/driver.streams",
                 ],
                 "labels": {"team": "video"},
                 "vcpu": 2,

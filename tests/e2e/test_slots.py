@@ -313,3 +313,15 @@ async def test_the_fence_ends_busy_and_idle_slots(server: ScriptedServer) -> Non
         ("fenced", [(1, "fenced"), (2, "returned")]),
         ("fenced", []),
     ]
+
+
+async def test_each_task_has_a_directory_that_a_retry_keeps_even_with_new_files(server: ScriptedServer) -> None:
+    script = 'cd "$RM_TASK_DIR" && { [ $RM_TASK_INDEX = 2 ] || echo $RM_TASK_INDEX.$RM_ATTEMPT >>attempts; }'
+    array = Array.of(server, script)
+    await array.start_slots(a_batch(1, [0, 1, 2], last=True))
+    assert outcomes((await array.exit()).progress) == [(0, "exit 0"), (1, "exit 0"), (2, "exit 0")]
+    array.start.files.add(path="config")
+    await array.start_slots(TaskBatch(1, (Task(1, 2),), last=True), first=1)
+    await array.exit(1)
+    saved = {path.name: (path / "attempts").read_text() for path in (array.directory / ".tasks").iterdir()}
+    assert saved == {"0": "0.1\n", "1": "1.1\n1.2\n"}

@@ -26,7 +26,7 @@ from rmctl.cli.compose.interpolation import interpolate
 from rmctl.cli.compose.nodes import Origin, Part, Scalar, Variable
 from rmctl.cli.compose.report import Report
 from rmctl.cli.compose.strings import literal
-from rmctl.resources import selectors
+from rmctl.resources import selectors, streams
 from rmctl.resources.canonical_json import MAX_DEPTH, canonical, depth
 from rmctl.resources.documents.json import json_value, read_json
 from rmctl.resources.documents.text import Malformed, single_document
@@ -46,6 +46,35 @@ class Target(NamedTuple):
     check: Callable[[bytes], None]
     seeds: tuple[bytes, ...]
     tokens: tuple[bytes, ...]
+
+
+def check_stream(data: bytes) -> None:
+    """Frames do not depend on how the bytes are split, and any status or request is either parsed or Malformed."""
+
+    def parse(size: int) -> list[streams.Frame | str]:
+        buffer, parsed = bytearray(), list[streams.Frame | str]()
+        try:
+            for start in range(0, len(data), size):
+                buffer += data[start : start + size]
+                while frame := streams.take_frame(buffer, frozenset(streams.Channel)):
+                    parsed.append(frame)
+        except streams.Malformed as error:
+            parsed.append(error.message)
+        return parsed
+
+    parsed = parse(len(data) or 1)
+    assert parsed == parse(3)
+    frames = [frame for frame in parsed if isinstance(frame, streams.Frame)]
+    assert data.startswith(b"".join(frame.encode() for frame in frames))
+    for text in (data, *(frame.data for frame in frames)):
+        with suppress(streams.Malformed):
+            streams.parse_status(text)
+        try:
+            document = json.loads(text)
+        except (ValueError, RecursionError):
+            continue
+        with suppress(streams.Malformed):
+            streams.parse_request(document)
 
 
 def check_json(data: bytes) -> None:
@@ -335,6 +364,15 @@ TARGETS = {
             b'\x80\1\2\3{"type": "paused", "position": "<TEXT>7"}\n<LINE><LINE>..\n{"type": "applied"}\n',
         ),
         (b'"type"', b'"payload"', b'"position"', b"\\ud800", b"\\u0000", b"null", b"NaN", b"[[[[[[[[", b"\n"),
+    ),
+    "stream": Target(
+        check_stream,
+        (
+            b"\1\0\0\0\3out\x09\0\0\0\0\4\0\0\0\4\0\x28\0\x78\xff\0\0\0\0",
+            streams.status_frame(streams.Exit(3)).encode(),
+            b'{"exec": {"command": ["sh"], "tty": true, "rows": 24, "timeoutSeconds": 1.5}}',
+        ),
+        (b"\0\0\0\0\1", b"\1\0\4\0\1", b'"error"', b'"connect"', b'"port"', b"\\ud800", b"NaN", b"null"),
     ),
     "frames": Target(
         check_frames,

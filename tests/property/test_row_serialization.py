@@ -17,7 +17,7 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import KEY_ANNOTATION
+from rmctl.resources.resource import METADATA_ANNOTATIONS
 from rmctl.resources.wire import to_wire
 from rmctl.store import listing, resources
 from rmctl.store.db.tables import resources as table
@@ -57,7 +57,7 @@ STATUSES: dict[str, dict[str, Any]] = {
 }
 strings = st.text(st.characters(exclude_categories=("Cs",)), max_size=12)
 labels = st.dictionaries(strings, strings, max_size=3)
-annotations = st.dictionaries(st.one_of(st.just(KEY_ANNOTATION), strings), strings, max_size=3)
+annotations = st.dictionaries(st.one_of(st.sampled_from(list(METADATA_ANNOTATIONS)), strings), strings, max_size=3)
 numbers = itertools.count()
 
 

@@ -104,7 +104,14 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
         drivers=tuple(
             map(
                 Driver,
-                ("process", "batch", "container-options", "env-references", *(["container"] if has_engine else [])),
+                (
+                    "process",
+                    "batch",
+                    "container-options",
+                    "env-references",
+                    "streams",
+                    *(["container"] if has_engine else []),
+                ),
             )
         ),
     )

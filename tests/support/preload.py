@@ -6,7 +6,8 @@ import pkgutil
 from importlib import import_module
 
 CLIENT_COMMANDS = frozenset(
-    "apply cordon delete describe drain events get label logs migrate node patch plan restart uncordon wait why".split()
+    "apply cordon delete describe drain events exec get label logs migrate node patch plan restart uncordon wait"
+    " why".split()
 )
 """The frequent commands that need nothing beyond `client`."""
 CLIENT_MODULES = ("rmctl.cli.equivalents", "rmctl.cli.main", "rmctl.cli.output.jsonpath", "ruamel.yaml", "typer.main")

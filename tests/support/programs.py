@@ -40,7 +40,10 @@ PROGRAMS = {
     "podman": Program("podman runc"),
     "postgres": Program("postgresql", "lib/postgresql/*/bin/initdb", "initdb"),
     "promtool": Program("prometheus"),
+    "ssh": Program("openssh-client"),
+    "sshd": Program("openssh-server", "sbin/sshd"),
     "systemd-analyze": Program("systemd"),
+    "tmux": Program("tmux"),
 }
 
 

@@ -34,7 +34,7 @@ CORE_KIND_VERBS = {
     "services": (("list",), "rmctl has no services"),
 }
 """For each core kind, the supported verbs and the reason for rejecting any other verb."""
-JOB_SUBRESOURCES = ("log", "exec", "why", "reconcile", "removal")
+JOB_SUBRESOURCES = ("log", "exec", "stream", "why", "reconcile", "removal")
 ANY = "*"
 SCALE_METHODS = ("GET", "PUT", "PATCH")
 PROTOBUF_MEDIA_TYPE = "application/vnd.kubernetes.protobuf"

@@ -26,12 +26,11 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
+from rmctl.resources.streams import MAX_ARGUMENTS, MAX_COMMAND_BYTES
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 
 MAX_RUNNING = 16
-MAX_ARGUMENTS = 256
-MAX_COMMAND_BYTES = 64 * 1024
 MAX_INPUT_BYTES = 1024 * 1024
 MAX_TIMEOUT_SECONDS = 600.0
 DEFAULT_TIMEOUT_SECONDS = 60.0
@@ -45,7 +44,7 @@ FIELDS = ("command", "timeoutSeconds", "input")
 
 
 class ExecRoutes(RouteGroup):
-    """The route behind `rmctl exec`."""
+    """The route behind `rmctl exec -o json`."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
@@ -78,7 +77,7 @@ class ExecRoutes(RouteGroup):
             if (
                 not isinstance(outcome, Deferred)
                 or loop.time() > deadline
-                or not await self._is_connecting(instance.node)
+                or not await self._threads.read(lambda tx: is_connecting(tx, instance.node))
             ):
                 break
             await asyncio.sleep(RETRY_SECONDS)
@@ -99,27 +98,34 @@ class ExecRoutes(RouteGroup):
             case _:
                 raise Problem(502, "BadGateway", f"{instance.node} did not return the result of {program}")
 
-    async def _is_connecting(self, node: str) -> bool:
-        """Return True if a disconnected node is likely to reconnect soon, as all nodes do after a server restart."""
-        resource = await self._threads.read(lambda tx: resources.by_name(tx, Node, node))
-        return resource is not None and resource.status.phase in CONNECTING_PHASES
+
+def is_connecting(tx: Tx, node: str) -> bool:
+    """Return True if a disconnected node is likely to reconnect soon, as all nodes do after a server restart."""
+    resource = resources.by_name(tx, Node, node)
+    return resource is not None and resource.status.phase in CONNECTING_PHASES
 
 
 def _choose_instance(tx: Tx, ref: Ref, command: tuple[str, ...], by: str) -> Instance:
-    """Return the job's current instance, or else its newest running one, and record the command in the audit log.
-
-    A lost node's instance still counts as running. The arguments are not logged, because they may contain secrets.
-    """
+    """Return the instance to run the command in, and record the command in the audit log."""
     job = resources.get(tx, ref)
+    assert isinstance(job, Job)
+    instance = running_instance(tx, job)
+    audit.record(tx, ref, job.uid, describe_command(command), by=by, node=instance.node, instance=instance.id)
+    return instance
+
+
+def running_instance(tx: Tx, job: Job) -> Instance:
+    """Return the job's current instance, or else its newest running one. A lost node's instance counts as running."""
     running = [i for i in nodes.list_instances(tx, uid=job.uid) if i.alive and i.state != "prepared"]
     if not running:
-        raise conflict(ref, "is not running", hint=commands.command("why", ref))
-    current = job.status.instance_id if isinstance(job, Job) else None
-    instance = max(running, key=lambda i: (i.id == current, i.attempt))
+        raise conflict(job.ref, "is not running", hint=commands.command("why", job.ref))
+    return max(running, key=lambda i: (i.id == job.status.instance_id, i.attempt))
+
+
+def describe_command(command: tuple[str, ...]) -> str:
+    """Describe a command for the audit log. The arguments are only counted, because they may contain secrets."""
     count = len(command) - 1
-    arguments = f" with {count} argument{'s' * (count != 1)}" if count else ""
-    audit.record(tx, ref, job.uid, f"exec {command[0]}{arguments}", by=by, node=instance.node, instance=instance.id)
-    return instance
+    return f"exec {command[0]}" + (f" with {count} argument{'s' * (count != 1)}" if count else "")
 
 
 def _result_document(instance: Instance, detail: Document) -> Document:

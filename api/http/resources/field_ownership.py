@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.resources.wire import API_VERSION
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -33,7 +34,7 @@ def owned_fields(resource: AnyResource) -> Document:
     return {
         "spec": resource.document,
         "labels": dict(resource.labels),
-        "annotations": dict(resource.annotations),
+        "annotations": {key: value for key, value in resource.annotations.items() if key != USER_ANNOTATION},
     }
 
 

@@ -63,6 +63,8 @@ class Hooks(NamedTuple):
     deletion_warnings: Callable[[Tx, Any, Caller], Iterable[str]] = lambda *_: ()
     revivable: bool = False
     """Whether a new spec or an undo cancels a pending deletion."""
+    has_user: bool = False
+    """Whether a new resource records its creator in `metadata.user`."""
 
 
 def hooks_of(kind: str) -> Hooks:
@@ -98,6 +100,7 @@ HOOKS = {
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
         retry_hint=lambda bundle: "" if bundle.status.broken is None else retry_command(bundle),
         revivable=True,
+        has_user=True,
     ),
     "drain": Hooks(validate=validate_drain),
     "interruption": Hooks(validate=validate_drain),

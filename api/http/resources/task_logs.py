@@ -12,7 +12,9 @@ from rmctl.api.http.resources.agent_log_reader import NodeOutput, OutputReader, 
 from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.task_rows import TaskRow, slot_instance
 from rmctl.store import resources, tasks
 from rmctl.store.db.transaction import Tx
@@ -41,6 +43,18 @@ def find_task_log(tx: Tx, ref: Ref, index: int, attempt: int | str | None) -> Ta
             raise Problem(404, "NotFound", f"{ref}: task {index} has no attempt {attempt}; available: {available}")
     selected = rows if attempt == "all" else rows[-1:]
     return TaskLog(job.uid, index, [(row, tasks.find_output(tx, job.uid, row) or b"") for row in selected])
+
+
+def find_task_slot(tx: Tx, job: Job, index: int | None) -> Instance:
+    """Return the slot of a task's latest attempt, which may have exited long ago. Raises a problem."""
+    if index is None:
+        raise Problem(
+            400, "BadRequest", f"{job.ref} is an array, so a task is required", hint="add --task N or --task all"
+        )
+    for row, _ in find_task_log(tx, job.ref, index, None).attempts:
+        source = _source(job.uid, row)
+        return Instance(job.uid, source.instance, "slot", source.node, row.attempt, "exited")
+    raise Problem(409, "Conflict", f"{job.ref}: task {index} has not started")
 
 
 def _assigned(rows: Sequence[TaskRow]) -> list[TaskRow]:

@@ -43,7 +43,7 @@ from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
-from rmctl.resources.resource import Spec, Status
+from rmctl.resources.resource import USER_ANNOTATION, Spec, Status
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -326,6 +326,8 @@ def _store(
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)
         labels = {**labels, **system.labels}
+        if hooks_of(ref.kind).has_user and options.caller is not None:
+            annotations = {USER_ANNOTATION: options.caller.name, **annotations}  # a restored bundle retains its user
         created = resources.create(
             tx,
             ref,
@@ -340,6 +342,8 @@ def _store(
         return created, warnings
     if live.deletion_timestamp is not None:
         live = resources.cancel_deletion(tx, live, spec)
+    if live.user is not None:
+        annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
     return stored, warnings

@@ -151,7 +151,7 @@ def test_the_help_verb_matches_the_help_flag(args: str, same: str, capsys: pytes
         ("status", "use `rmctl get resources` for the state of all resources, or `rmctl server status` for the server"),
         ("get pods", "use `rmctl get jobs` to list jobs"),
         ("why server", "`rmctl server status` describes the server"),
-        ("exec -it hello/web -- sh", equivalents.NO_TERMINAL),
+        ("ssh hello/web", equivalents.SHELL),
         ("secret get api", "secret values cannot be read back; `rmctl secret list` shows keys and digests"),
         ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.EXTRA_ARGUMENT]),
         ("secret frob", "rmctl secret --help"),

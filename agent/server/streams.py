@@ -1,0 +1,129 @@
+"""Attaches to the streams that the server opens, and runs each request's handler."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
+
+import anyio
+import structlog
+from anyio.abc import TaskStatus
+from grpc import aio
+
+from rmctl.agent.errors import JoinRejected, root_cause
+from rmctl.agent.jobs import copying, main_command, tunnel
+from rmctl.agent.jobs.streams import Stream
+from rmctl.agent.jobs.supervisor import Supervisor
+from rmctl.agent.start_request import Applied, Outcome, Rejected
+from rmctl.agent.tasks import supervised
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.stream_calls import AgentCall, Disconnected, attach
+from rmctl.resources import streams
+from rmctl.resources.records.effect import UNSUPPORTED
+from rmctl.resources.streams import (
+    Channel,
+    Connect,
+    Exec,
+    Exit,
+    Frame,
+    Malformed,
+    Read,
+    StreamError,
+    StreamRequest,
+    Write,
+)
+
+Handler = Callable[[Stream, Any], Awaitable[Exit | None]]
+HANDLERS: Mapping[type[StreamRequest], Handler] = {
+    Exec: main_command.execute,
+    Read: copying.read,
+    Write: copying.write,
+    Connect: tunnel.connect,
+}
+Dial = Callable[[], Awaitable[aio.Channel]]
+
+log = structlog.get_logger()
+
+
+class StreamDispatcher:
+    """Each stream has its own connection, so it delays no heartbeat and survives the agent's reconnects."""
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._scopes: dict[str, anyio.CancelScope] = {}
+
+    async def run(self, dial: Dial, credential: Callable[[], str], task_status: TaskStatus[None]) -> None:
+        """Serve streams until cancelled, which ends them."""
+        self._dial, self._credential = dial, credential
+        async with anyio.create_task_group() as self._tasks:
+            task_status.started()
+            await anyio.sleep_forever()
+
+    def open(self, opened: wire.OpenStream) -> Outcome:
+        try:
+            request = streams.parse_request(json.loads(opened.request))
+        except Malformed as error:  # the server has accepted it, so it is newer than this agent
+            return Rejected(UNSUPPORTED, error.message)
+        if type(request) not in HANDLERS:
+            return Rejected(UNSUPPORTED, "this agent does not support the request")
+        self._scopes[opened.ticket] = anyio.CancelScope()
+        self._tasks.start_soon(partial(supervised, self._attach, opened, request, recover=_abandon))
+        return Applied()
+
+    def close(self, ticket: str) -> Outcome:
+        if ticket in self._scopes:
+            self._scopes[ticket].cancel()
+        return Applied()
+
+    async def _attach(self, opened: wire.OpenStream, request: StreamRequest) -> None:
+        try:
+            with self._scopes[opened.ticket]:
+                async with await self._dial() as channel:
+                    await self._serve(attach(channel, opened.ticket, self._credential()), opened, request)
+        except* (Disconnected, Malformed, OSError, JoinRejected) as errors:
+            if reason := str(root_cause(errors)):
+                log.warning("a stream broke", instance=opened.instance_id, reason=reason)
+        finally:
+            del self._scopes[opened.ticket]
+
+    async def _serve(self, call: AgentCall, opened: wire.OpenStream, request: StreamRequest) -> None:
+        """Raises Disconnected when the server ends the call, which it does once it has read the status."""
+        stream = Stream(self._supervisor, opened, lambda frame: call.write(frame.encode()))
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(_receive, call, stream)
+            tasks.start_soon(_ping, call, opened.ping_seconds or streams.PING_SECONDS)
+            status = await _handle(stream, request)
+            await call.write(streams.status_frame(status).encode())
+
+
+async def _handle(stream: Stream, request: StreamRequest) -> Exit | StreamError:
+    try:
+        return await HANDLERS[type(request)](stream, request) or Exit()
+    except Exception as error:
+        cause = root_cause(error)
+        if isinstance(cause, Disconnected):
+            raise
+        if isinstance(cause, StreamError):
+            return cause
+        log.exception("a stream's handler failed", instance=stream.instance_id)
+        return StreamError(500, "InternalError", f"internal error in the agent: {type(cause).__name__}: {cause}")
+    finally:
+        stream.close()
+
+
+async def _receive(call: AgentCall, stream: Stream) -> None:
+    while True:
+        message = await call.read()
+        await stream.deliver(Frame(streams.channel_of(message, streams.FROM_CLIENT), message[streams.HEADER.size :]))
+
+
+async def _ping(call: AgentCall, seconds: float) -> None:
+    while True:
+        await anyio.sleep(seconds)
+        await call.write(Frame(Channel.PING).encode())
+
+
+async def _abandon(_problem: str) -> None:
+    """A stream has no state to repair, and its client fails when it gets no status."""

@@ -1,0 +1,276 @@
+"""`POST …/jobs/NAME/stream`: authorizes a request, and upgrades the connection to a stream into the job."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
+from functools import partial
+from typing import NamedTuple, NoReturn
+
+import anyio
+import structlog
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from rmctl.api.http import audit, messages, projects
+from rmctl.api.http.envelope import printable
+from rmctl.api.http.operations.exec import (
+    RECONNECT_SECONDS,
+    RETRY_SECONDS,
+    describe_command,
+    is_connecting,
+    running_instance,
+)
+from rmctl.api.http.problems import Denied, Problem, bad_request, conflict, display_name
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.resources.task_logs import find_task_slot
+from rmctl.api.http.roles import action_paths
+from rmctl.api.http.services import Caller, Services
+from rmctl.api.http.stream_relay import RateLimit, StreamRelay
+from rmctl.api.http.threads import Threads
+from rmctl.api.stream_calls import AgentCall
+from rmctl.controllers.providers.agent_driver import DISCONNECTED, ENDED
+from rmctl.resources import commands, streams
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect import UNSUPPORTED, Deferred, Rejected, Unknown
+from rmctl.resources.streams import Connect, Exec, Malformed, Read, StreamError, StreamRequest, Write
+from rmctl.store import nodes, resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import StoreError
+
+MAX_STREAMS = {"caller": 32, "node": 64, "server": 128}
+SHARED_EVENT_SECONDS = 60.0
+UNCHECKED_SECONDS = 60.0
+"""A stream ends if its caller's access could not be checked for this long."""
+STOP_SECONDS = 1.0
+
+log = structlog.get_logger("rmctl.streams")
+
+
+class _Target(NamedTuple):
+    """A request that `caller` may make. `owner` is the user who created the job's bundle."""
+
+    caller: Caller
+    request: StreamRequest
+    job: Job
+    owner: str | None
+    instance: Instance
+
+    @property
+    def action(self) -> str:
+        """The request as it is audited, without arguments or data."""
+        match self.request:
+            case Exec(command=command):
+                return describe_command(command)
+            case Read(path=path):
+                return f"read {printable(path)}"
+            case Write(path=path):
+                return f"write {printable(path)}"
+            case Connect(port=port):
+                return f"connect to port {port}"
+
+
+class _Upgraded(Response):
+    """Sends nothing, because the route has taken the connection over."""
+
+    async def __call__(self, *_asgi: object) -> None:
+        return
+
+
+class StreamRoutes(RouteGroup):
+    """The route behind `rmctl exec`, `cp` and `port-forward`."""
+
+    def __init__(self, services: Services, threads: Threads) -> None:
+        super().__init__(services, threads)
+        self._limit = RateLimit(services.stream_bytes_per_second)
+        self._counts = Counter[tuple[str, str]]()
+        self._recently_audited: set[tuple[str, str, str]] = set()
+        self._stopping = asyncio.Event()
+
+    @property
+    def open_streams(self) -> int:
+        return self._counts["server", ""]
+
+    def routes(self) -> list[Route]:
+        return [Route(path, self.open, methods=["POST"]) for path in action_paths("stream")]
+
+    async def close(self) -> None:
+        """End every stream, and wait briefly until the clients have been told."""
+        self._stopping.set()
+        with anyio.move_on_after(STOP_SECONDS):
+            while self.open_streams:  # noqa: ASYNC110
+                await anyio.sleep(0.02)
+
+    async def open(self, request: Request) -> Response:
+        ref, caller = requested_ref(request), messages.caller(request)
+        if ref.kind != "job":
+            raise bad_request(f"{ref}: streams are supported only for jobs")
+        try:
+            wanted = streams.parse_request(await messages.document(request))
+        except Malformed as error:
+            raise bad_request(error.message) from None
+        target = await self._threads.read(lambda tx: _find_target(tx, ref, caller, wanted))
+        if request.headers.get("upgrade") != streams.PROTOCOL:
+            hint = "a proxy in front of the server must pass on the Upgrade and Connection headers"
+            raise Problem(426, "UpgradeRequired", f'expected the header "Upgrade: {streams.PROTOCOL}"', hint=hint)
+        with self._counted(caller.name, target.instance.node):
+            await self._audit(target)
+            await self._serve(request, target)
+        return _Upgraded()
+
+    @contextmanager
+    def _counted(self, caller: str, node: str) -> Iterator[None]:
+        keys = Counter([("caller", caller), ("node", node), ("server", "")])
+        for kind, name in keys:
+            if self._counts[kind, name] >= MAX_STREAMS[kind]:
+                subject = f'{kind} "{name}"' if name else "the server"
+                message = f"{subject} already has {MAX_STREAMS[kind]} open streams, which is the limit"
+                raise Problem(429, "TooManyRequests", message, hint="close a stream, or retry later", retry_after=5)
+        self._counts += keys
+        try:
+            yield
+        finally:
+            self._counts -= keys
+
+    async def _audit(self, target: _Target) -> None:
+        job, instance, by = target.job, target.instance, target.caller.name
+        if (key := (by, job.uid, target.action)) in self._recently_audited:
+            return
+        await self._threads.write(
+            lambda tx: audit.record(
+                tx, job.ref, job.uid, target.action, by=by, node=instance.node, instance=instance.id
+            )
+        )
+        if isinstance(target.request, Read | Connect):
+            self._recently_audited.add(key)
+            asyncio.get_running_loop().call_later(SHARED_EVENT_SECONDS, self._recently_audited.discard, key)
+
+    async def _serve(self, request: Request, target: _Target) -> None:
+        async with AsyncExitStack() as connection:
+            async with AsyncExitStack() as call:
+                agent, ping_seconds = await self._call_agent(target, call)
+                reader, writer = request.state.upgrade(
+                    {"Upgrade": streams.PROTOCOL, streams.PING_HEADER: f"{ping_seconds:g}"}
+                )
+                connection.callback(writer.transport.abort)
+                relay = StreamRelay(reader, writer, self._limit)
+                recheck = partial(_recheck, request.state.identify, target, 2 * ping_seconds)
+                failure = await relay.run(agent, _agent_lost(target), recheck, self._fail_when_stopping)
+            log.info(
+                "stream closed",
+                by=target.caller.name,
+                job=str(target.job.ref),
+                action=target.action,
+                input_bytes=relay.input_bytes,
+                output_bytes=relay.output_bytes,
+                error=failure and failure.reason,
+            )
+            limit = STOP_SECONDS if self._stopping.is_set() else streams.SILENCE_SECONDS
+            with anyio.move_on_after(None if failure is None else limit):
+                await relay.linger()
+
+    async def _call_agent(self, target: _Target, stack: AsyncExitStack) -> tuple[AgentCall, float]:
+        """Return the agent's call, which `stack` ends, and the ping interval. Waits for a reconnecting node."""
+        switchboard, job, node = self._services.switchboard, target.job, target.instance.node
+        if switchboard is None:
+            raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
+        deadline = anyio.current_time() + RECONNECT_SECONDS
+        while True:
+            opening = switchboard.open(
+                node, target.instance.id, (job.ref.project, job.ref.name, job.uid), target.request
+            )
+            outcome = await stack.enter_async_context(opening)
+            if isinstance(outcome, AgentCall):
+                return outcome, switchboard.ping_seconds
+            await stack.aclose()  # voids the ticket, so the request has not run and is safe to repeat
+            if (
+                not (isinstance(outcome, Deferred) or outcome == DISCONNECTED)
+                or anyio.current_time() > deadline
+                or self._stopping.is_set()
+                or not await self._threads.read(partial(is_connecting, node=node))
+            ):
+                raise _not_opened(node, outcome)
+            await anyio.sleep(RETRY_SECONDS)
+
+    async def _fail_when_stopping(self) -> NoReturn:
+        await self._stopping.wait()
+        raise StreamError(503, "ServiceUnavailable", "the server is stopping, which ended the stream")
+
+
+def _find_target(tx: Tx, ref: Ref, caller: Caller, request: StreamRequest) -> _Target:
+    job = resources.get(tx, ref)
+    assert isinstance(job, Job)
+    bundle = None if job.owner is None else resources.by_uid(tx, job.owner)
+    owner = None if bundle is None else bundle.user
+    _authorize(caller, ref, owner)
+    return _Target(caller, request, job, owner, _locate(tx, job, request))
+
+
+def _authorize(caller: Caller, ref: Ref, owner: str | None) -> None:
+    projects.check_project(caller, ref.project)
+    if caller.role != "admin" and (caller.role, caller.name) != ("operator", owner):
+        whose = "it has no owner" if owner is None else f'it belongs to "{printable(owner)}"'
+        raise Denied(
+            f'{caller.role} "{caller.name}" may not enter {display_name(ref)}: {whose}, so this requires the admin role'
+        )
+
+
+def _locate(tx: Tx, job: Job, request: StreamRequest) -> Instance:
+    """Return the instance to open the stream to. Files outlive an instance, so they do not need a running one."""
+    instances = nodes.list_instances(tx, uid=job.uid)
+    if isinstance(request, Read | Write) and (job.spec.tasks is not None or request.task is not None):
+        instances = (find_task_slot(tx, job, request.task),)
+    elif isinstance(request, Exec | Connect) or not instances or any(i.alive for i in instances):
+        return running_instance(tx, job)
+    instance = instances[-1]
+    node = resources.by_name(tx, Node, instance.node)
+    if node is None or node.status.phase in ENDED:
+        raise conflict(job.ref, f"its files were on {instance.node}, which no longer exists")
+    return instance
+
+
+def _not_opened(node: str, outcome: object) -> Problem:
+    hint = commands.command("why", Ref("node", node))
+    match outcome:
+        case Rejected(code=code) if code == UNSUPPORTED:
+            message = f"the agent on {node} is too old for this request"
+            return Problem(409, streams.AGENT_TOO_OLD, message, hint=f"upgrade the agent on {node}")
+        case Deferred(reason=reason):
+            return Problem(503, "ServiceUnavailable", reason, hint=hint, retry_after=5)
+        case Unknown(reason=reason) | Rejected(error=reason):
+            return Problem(502, "BadGateway", f"cannot open the stream: {reason}", hint=hint)
+    raise AssertionError(outcome)
+
+
+def _agent_lost(target: _Target) -> StreamError:
+    node, request = target.instance.node, target.request
+    message = f"the agent on {node} disconnected"
+    if isinstance(request, Exec):
+        message += f" before {request.command[0]} finished; it may have partially run"
+    return StreamError(502, "AgentDisconnected", message, commands.command("why", Ref("node", node)))
+
+
+async def _recheck(identify: Callable[[], Awaitable[Caller | None]], target: _Target, seconds: float) -> NoReturn:
+    """Raise StreamError once the caller has lost access. A bundle's owner never changes, so it is not read again."""
+    checked_at = anyio.current_time()
+    while anyio.current_time() < checked_at + UNCHECKED_SECONDS:
+        await anyio.sleep(seconds)
+        with anyio.CancelScope(deadline=max(checked_at + UNCHECKED_SECONDS, anyio.current_time() + seconds)):
+            try:
+                if (caller := await identify()) is None:
+                    raise StreamError(
+                        401, "Unauthorized", "the token has expired or was revoked, which ended the stream"
+                    )
+                _authorize(caller, target.job.ref, target.owner)
+                checked_at = anyio.current_time()
+            except Denied as denied:
+                raise StreamError(denied.code, denied.reason, denied.message) from None
+            except (StoreError, Problem) as error:
+                log.warning("cannot check a stream's token", error=str(error))
+    raise StreamError(503, "ServiceUnavailable", f"the server could not check the token for {UNCHECKED_SECONDS:g} s")

@@ -1,0 +1,66 @@
+"""Both ends of the gRPC call `Streams/Attach`, which carries one frame per message."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any
+
+import anyio
+import grpc
+from grpc import aio
+
+from rmctl.resources import streams
+
+SERVICE = "rmctl.agent.v1.Streams"
+
+
+class Disconnected(Exception):
+    """The call has ended. The message is empty if the peer ended it in an orderly way."""
+
+
+class AgentCall:
+    """Wraps a client's call or a server's context. Both methods raise Disconnected."""
+
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        self._write_lock = anyio.Lock(fast_acquire=True)
+        self.is_writing = False
+        """Stays true if a write has failed, or was abandoned while the peer was not reading."""
+        self.is_broken = False
+
+    async def read(self) -> bytes:
+        with anyio.move_on_after(streams.SILENCE_SECONDS):
+            message = await _translated(self._call.read())
+            if not isinstance(message, bytes):
+                self.is_broken = True
+                raise Disconnected
+            return message
+        raise Disconnected(f"nothing was received for {streams.SILENCE_SECONDS:g} s")
+
+    async def write(self, message: bytes) -> None:
+        async with self._write_lock:
+            if self.is_writing:
+                raise Disconnected
+            self.is_writing = True
+            await _translated(self._call.write(message))
+            self.is_writing = False
+
+
+def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded: bool = False) -> AgentCall:
+    metadata = (("ticket", ticket), ("credential-bin", credential.encode()), ("forwarded", "1" * forwarded))
+    method: Any = channel.stream_stream(f"/{SERVICE}/Attach", None, None)
+    return AgentCall(method(metadata=metadata))
+
+
+async def _translated(operation: Awaitable[object]) -> object:
+    try:
+        return await operation
+    except aio.AioRpcError as error:
+        raise Disconnected(f"{error.code().name}: {error.details()}") from None
+    except (asyncio.InvalidStateError, aio.BaseError, grpc.RpcError):
+        raise Disconnected from None
+    except asyncio.CancelledError:  # gRPC also raises it for a call that has failed
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise
+        raise Disconnected from None

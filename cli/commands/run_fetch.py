@@ -1,0 +1,60 @@
+"""`rmctl run --fetch`: downloads a command's results once it has ended."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+
+from rmctl.cli.client.one_offs import job_of
+from rmctl.cli.client.patching import patch
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Unreachable
+from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, JOB_NAME, OneOff
+from rmctl.cli.output.terminal import print_info
+
+
+def with_time_to_fetch(one_off: OneOff) -> OneOff:
+    """Defer a short --keep until the download has succeeded, so that it cannot delete the results first."""
+    is_short = one_off.fetch and one_off.retention_seconds < BATCH_KEEP_SECONDS
+    return one_off._replace(keep_seconds=BATCH_KEEP_SECONDS) if is_short else one_off
+
+
+def fetch_after(follow: Callable[[], int], session: Session, one_off: OneOff, bundle: Target) -> int:
+    """Follow the command, and download its results even if it fails. Its own failure decides the exit code."""
+    try:
+        code = follow()
+    except (ApiStatusError, Unreachable):  # the command may still be running
+        for path in one_off.fetch:
+            print_info(f"rmctl: {path} was not fetched: {_copy_command(session, one_off, bundle, path)}")
+        raise
+    except CliError:
+        _download_all(session, one_off, bundle)
+        raise
+    is_complete = _download_all(session, one_off, bundle)
+    return code or (0 if is_complete else FAILED)
+
+
+def _download_all(session: Session, one_off: OneOff, bundle: Target) -> bool:
+    from rmctl.cli.client.copying import download
+
+    is_complete = True
+    for path in one_off.fetch:
+        try:
+            if one_off.array is None:
+                download(session, job_of(bundle), path, ".")
+            else:
+                download(session, job_of(bundle), path, bundle.name, "all")
+                print_info(f"fetched {path} of each task into {bundle.name}/")
+        except CliError as error:
+            is_complete = False
+            print_info(f"rmctl: error: cannot fetch {path}: {error.message}")
+            print_info(f"{bundle} is retained; to try again: {_copy_command(session, one_off, bundle, path)}")
+    if is_complete and with_time_to_fetch(one_off) != one_off:
+        patch(session, bundle, {"deleteAfterSeconds": one_off.retention_seconds})
+    return is_complete
+
+
+def _copy_command(session: Session, one_off: OneOff, bundle: Target, path: str) -> str:
+    source = shlex.quote(f"{bundle.name}/{JOB_NAME}:{path}")
+    return session.command("cp", *((source, ".") if one_off.array is None else ("--task all", source, bundle.name)))
