@@ -20,6 +20,7 @@ WINDOW_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 2 
 PING_SECONDS = 5.0
 SILENCE_SECONDS = 45.0
 """How long each party waits to read. Time that it spends blocked on a slow reader does not count."""
+INDEX = "${task.index}"
 MAX_ARGUMENTS = 256
 MAX_COMMAND_BYTES = 64 * 1024
 
@@ -68,6 +69,10 @@ class Read(NamedTuple):
 
     path: str
     task: int | None = None
+
+    @property
+    def task_path(self) -> str:
+        return self.path if self.task is None else self.path.replace(INDEX, str(self.task))
 
 
 class Write(NamedTuple):

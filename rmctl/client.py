@@ -8,16 +8,15 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from subprocess import CompletedProcess
-from threading import Thread
 from types import UnionType
 from typing import IO, Literal, TypedDict, Unpack
 
 from rmctl.cli.client import copying, one_offs, paths
-from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.fetching import fetch, find_job
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import Stream, open_stream
+from rmctl.cli.client.stream import open_stream
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import describe_result
 from rmctl.cli.client.uploads import Sent
@@ -30,7 +29,7 @@ from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status
 from rmctl.resources.quantities import format_bytes
-from rmctl.resources.streams import MAX_FRAME_BYTES, Channel, Exec
+from rmctl.resources.streams import Channel, Exec
 
 __all__ = ["Client", "Error", "Failure", "Job", "Parameter", "Result"]
 Parameter = str | int | float | bool
@@ -134,8 +133,7 @@ class Client:
             Session(self._flags) as session,
             open_stream(session.client, paths.item(_find_job(session, job), session.project), request) as stream,
         ):
-            source = io.BytesIO(stdin) if isinstance(stdin, bytes) else stdin
-            Thread(target=_send_input, args=(stream, source), daemon=True).start()
+            stream.feed((io.BytesIO(stdin) if isinstance(stdin, bytes) else stdin).read)
             while frame := stream.receive():
                 (errors if frame.channel is Channel.ERROR else stdout or output).write(frame.data)
         if stream.exit.timed_out:
@@ -229,18 +227,7 @@ class Job:
 
 
 def _find_job(session: Session, job: Job | str) -> Target:
-    from rmctl.cli.commands.port_forward import find_job
-
     return find_job(session, job) if isinstance(job, str) else one_offs.job_of(target_named(BUNDLE, job.name))
-
-
-def _send_input(stream: Stream, source: IO[bytes]) -> None:
-    """A failed read ends the stream, because the command would mistake a half-close for the end of its input."""
-    try:
-        if all(map(stream.send, iter(lambda: source.read(MAX_FRAME_BYTES), b""))):
-            stream.close_input()
-    except (OSError, ValueError) as error:
-        stream.close(Error(f"cannot read stdin: {error}"))
 
 
 def _one_off(command: Sequence[str], options: Options) -> OneOff:

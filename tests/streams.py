@@ -1,7 +1,9 @@
-"""`./dev streams [CHECK]...`: streams into jobs at full size. Prints a table, and exits with 1 if a check fails."""
+"""`./dev streams [CHECK]...`: checks streams into jobs at full size, and exits with 1 if a check fails."""
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
 import subprocess
 import sys
@@ -12,14 +14,19 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 
+from rmctl.cli.client.session import Session
+from rmctl.cli.errors import ApiStatusError
+from rmctl.cli.flags import Flags
+from rmctl.resources.streams import PROTOCOL, Connect, request_document
 from tests.support import postgres
 from tests.support import stream_scenarios as scenarios
 from tests.support.container_nodes import IMAGE, ContainerFleet
-from tests.support.fleet import SLEEPER, Fleet, Process
-from tests.support.job_streams import client_of, start_client
+from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
+from tests.support.job_streams import client_of, find_processes, job_path, start_client
 from tests.support.proxies import haproxy
 from tests.support.servers import some_servers
 from tests.support.waiting import until
@@ -35,6 +42,7 @@ SECRET = "a-secret-that-the-data-contains"
 ECHO_PORT = 7000
 ECHO = SLEEPER.replace('[sleep, "1000"]', f'[busybox, nc, -ll, -p, "{ECHO_PORT}", -e, cat]')
 WITH_SECRET = "      secretEnv: {KEY: {secret: api, key: token}}\n"
+UNATTACHED = SLEEPER.replace("NAME", "idle") + "      interactive: true\n"
 JOBS = {"process": ECHO + WITH_SECRET, "container": f"{ECHO}{WITH_SECRET}      image: {IMAGE}\n"}
 
 
@@ -47,14 +55,17 @@ def a_site(*jobs: str) -> Iterator[tuple[Fleet, Process, dict[str, str]]]:
         server = fleet.server("--http", "https://127.0.0.1:0")
         fleet.agent("box")
         start_jobs(fleet, *jobs)
-        with closing(client_of(fleet)) as client:
-            port = client.get("/apis/rmctl/v1/server")["listeners"][1].rpartition(":")[2]
-        env = {
-            "RMCTL_SERVER": f"https://127.0.0.1:{port}",
-            "RMCTL_AUTHORITY": str(fleet.directory / "tls" / "ca.pem"),
-            "RMCTL_TOKEN": fleet.rmctl("config", "token", "ana", "--role", "admin").out.strip(),
-        }
-        yield fleet, server, env
+        yield fleet, server, _access(fleet, "ana")
+
+
+def _access(fleet: Fleet, user: str) -> dict[str, str]:
+    with closing(client_of(fleet)) as client:
+        port = client.get("/apis/rmctl/v1/server")["listeners"][1].rpartition(":")[2]
+    return {
+        "RMCTL_SERVER": f"https://127.0.0.1:{port}",
+        "RMCTL_AUTHORITY": str(fleet.directory / "tls" / "ca.pem"),
+        "RMCTL_TOKEN": fleet.rmctl("config", "token", user, "--role", "admin").out.strip(),
+    }
 
 
 def start_jobs(fleet: Fleet, *jobs: str) -> None:
@@ -118,6 +129,45 @@ def _tunnel(fleet: Fleet, job: str, env: dict[str, str]) -> Iterator[socket.sock
             yield connection
 
 
+def silence() -> str:
+    """A stopped server closes no connection, so the client and the agent must give up by themselves."""
+    seconds = scenarios.a_long_sleep()
+    with a_site("process") as (fleet, server, env):
+        assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=UNATTACHED).code == 0
+        with start_client(fleet, "exec", "--timeout=0", "process", "--", "sleep", seconds, **env) as client:
+            until(lambda: find_processes(seconds))
+            server.popen.send_signal(signal.SIGSTOP)
+            began = time.monotonic()
+            code, _, err = client.finish()
+        until(lambda: not find_processes(seconds))
+        elapsed = time.monotonic() - began
+        server.popen.send_signal(signal.SIGCONT)
+        assert (code, "nothing was received for 45 s" in err, elapsed < MAX_FAILURE_SECONDS) == (4, True, True), err
+        until(lambda: "no client attached within 60s" in fleet.rmctl("get", "job/idle/primary/main", "-o", "json").out)
+    return f"the client fails and the command is gone after {elapsed:.0f} s; a job without a client ends"
+
+
+def limits() -> str:
+    """Each of six callers opens up to 32 streams, to jobs on three nodes."""
+    body, refusals = request_document(Connect(ECHO_PORT, check=True)), []
+    with a_fleet() as fleet, ExitStack() as stack:
+        fleet.server("--http", "https://127.0.0.1:0")
+        for node in "abc":
+            fleet.agent(node)
+            manifest = f"{SLEEPER.replace('NAME', node)}      node: {node}\n"
+            assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
+        for number, node in enumerate("aaabbc"):
+            with patch.dict(os.environ, _access(fleet, f"user{number}")):
+                client = stack.enter_context(Session(Flags())).client
+            try:
+                for _ in range(32):
+                    stack.enter_context(client.upgrade(f"{job_path(node)}/stream", body, PROTOCOL)[0])
+            except ApiStatusError as error:
+                refusals.append(error.message.partition(" open streams")[0])
+    assert refusals == ['node "a" already has 64', "the server already has 128"], refusals
+    return "; ".join(refusals)
+
+
 def two_servers() -> str:
     """The client uses server b, and the agent server a."""
     flags = ("--agents", "tls://127.0.0.1:0")
@@ -170,6 +220,8 @@ CHECKS: dict[str, Callable[[], str]] = {
     **{job: partial(tail, job) for job in JOBS},
     "orphans": orphans,
     "idle": idle,
+    "silence": silence,
+    "limits": limits,
     "two-servers": two_servers,
     "dump": dump,
 }

@@ -21,14 +21,11 @@ from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.archives import InvalidArchive
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
-from rmctl.resources.streams import Read, StreamError, Write
-from rmctl.resources.substitution import TASK_INDEX
-
-INDEX = f"${{{TASK_INDEX}}}"
+from rmctl.resources.streams import INDEX, Read, StreamError, Write
 
 
 async def read(stream: Stream, request: Read) -> None:
-    path = posixpath.normpath(request.path if request.task is None else request.path.replace(INDEX, str(request.task)))
+    path = posixpath.normpath(request.task_path)
     name = trees.name_of(path)
 
     def from_container(engine: Engine) -> None:

@@ -16,6 +16,7 @@ import anyio
 from anyio import to_thread
 
 from rmctl.agent.containers.runner import EXEC_ID, EXIT_FAILED
+from rmctl.agent.jobs.environment import fill
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.jobs.streams import Stream
@@ -23,7 +24,7 @@ from rmctl.agent.jobs.watchdog import EXIT_CANNOT_EXECUTE, WatchedCommand
 from rmctl.agent.shim import cgroups
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.streams import MAX_FRAME_BYTES, Channel, Exec, Exit
+from rmctl.resources.streams import MAX_FRAME_BYTES, Channel, Exec, Exit, StreamError
 
 MAX_OUTPUT_BYTES = 512 * 1024
 """The size limit for each of stdout and stderr when they are buffered. Further output is discarded."""
@@ -63,10 +64,32 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
 async def run_command(stream: Stream, request: Exec) -> Exit:
     """The handler for `exec` streams."""
     instance = stream.running()
-    ended = await _run(instance, request, stream)
+    ended = await (_run_main if request.main else _run)(instance, request, stream)
     if (ended.signal or ended.code > 128) and instance.facts.state in ("stopping", "exited"):
         await stream.warn(f"the job was stopped while {request.command[0]} was running")
     return ended
+
+
+async def _run_main(instance: JobInstance, request: Exec, stream: Stream) -> Exit:
+    """Run an interactive job's own command, at most once, and then end the job."""
+    attachment, command = instance.attachment, instance.request.command
+    if attachment is None or attachment.is_used or not command:
+        raise StreamError(409, "Conflict", "the job has no command that is waiting for a client")
+    if instance.request.referenced_secrets:
+        command = tuple(fill(text, instance.target.references, "command") for text in command)
+    if not instance.request.image and instance.request.working_dir != ".":  # an exec starts in the job's directory
+        command = ("/bin/sh", "-c", 'cd "./$0" && exec "$@"', instance.request.working_dir, *command)
+    try:
+        try:
+            await attachment.begin()
+        except OSError as error:
+            raise StreamError(507, "InsufficientStorage", f"cannot record the start: {error.strerror}") from None
+        await instance.await_container()
+        status = await _run(instance, request._replace(command=command), stream)
+        await attachment.record_exit(status.code, status.signal)
+        return status
+    finally:
+        attachment.end()
 
 
 async def _run(instance: JobInstance, request: Exec, stream: Stream | _Buffers) -> Exit:
@@ -118,7 +141,7 @@ def _spawn(instance: JobInstance, request: Exec, cleanup: ExitStack) -> tuple[Wa
             cleanup.callback(os.close, master)
             inherited.callback(os.close, terminal)
             termios.tcsetwinsize(master, (request.rows, request.columns))
-            if target.wrapper:  # the container has its own terminal, which echoes
+            if target.wrapper:  # the container has its own terminal, which echoes and sends the signals
                 setraw(terminal)
         mark = f"{EXEC_ID}={exec_id}"
         watched = WatchedCommand(request.command, env, target.directory, target.wrapper, mark, terminal, group)

@@ -13,7 +13,8 @@ from anyio.abc import TaskStatus
 from grpc import aio
 
 from rmctl.agent.errors import JoinRejected, root_cause
-from rmctl.agent.jobs import copying, main_command, tunnel
+from rmctl.agent.jobs import copying, tunnel
+from rmctl.agent.jobs.exec import run_command
 from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.start_request import Applied, Outcome, Rejected
@@ -22,25 +23,14 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.stream_calls import AgentCall, Disconnected, attach
 from rmctl.resources import streams
 from rmctl.resources.records.effect import UNSUPPORTED
-from rmctl.resources.streams import (
-    Channel,
-    Connect,
-    Exec,
-    Exit,
-    Frame,
-    Malformed,
-    Read,
-    StreamError,
-    StreamRequest,
-    Write,
-)
+from rmctl.resources.streams import Channel, Exit, Frame, Malformed, StreamError, StreamRequest
 
 Handler = Callable[[Stream, Any], Awaitable[Exit | None]]
 HANDLERS: Mapping[type[StreamRequest], Handler] = {
-    Exec: main_command.execute,
-    Read: copying.read,
-    Write: copying.write,
-    Connect: tunnel.connect,
+    streams.Exec: run_command,
+    streams.Read: copying.read,
+    streams.Write: copying.write,
+    streams.Connect: tunnel.connect,
 }
 Dial = Callable[[], Awaitable[aio.Channel]]
 
@@ -66,8 +56,6 @@ class StreamDispatcher:
             request = streams.parse_request(json.loads(opened.request))
         except Malformed as error:  # the server has accepted it, so it is newer than this agent
             return Rejected(UNSUPPORTED, error.message)
-        if type(request) not in HANDLERS:
-            return Rejected(UNSUPPORTED, "this agent does not support the request")
         self._scopes[opened.ticket] = anyio.CancelScope()
         self._tasks.start_soon(partial(supervised, self._attach, opened, request, recover=_abandon))
         return Applied()

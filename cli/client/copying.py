@@ -21,9 +21,8 @@ from rmctl.cli.output.terminal import print_info, warn
 from rmctl.resources.archives import InvalidArchive
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.streams import Channel, Read, Write
+from rmctl.resources.streams import INDEX, Channel, Read, Write
 
-INDEX = "${task.index}"
 MAX_NAMED_TASKS = 10
 LOCAL_DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES)
 
@@ -64,7 +63,7 @@ def download(
 
 
 def _download(session: Session, job: Target, request: Read, destination: str, progress: Progress) -> None:
-    path = request.path if request.task is None else request.path.replace(INDEX, str(request.task))
+    path = request.task_path
     name, target = trees.name_of(path), Path(destination)
     if name == ROOT or destination.endswith("/") or target.is_dir():
         directory = target
@@ -114,8 +113,7 @@ def upload(
             open_stream(session.client, paths.item(job, session.project), Write(path or ROOT, task, name)) as stream,
         ):
             members = _showing(trees.walk(parent, entry or ROOT, warn), progress, source)
-            if all(map(stream.send, trees.encode(members, name))):
-                stream.close_input()
+            stream.send(trees.encode(members, name))
             list(_output(stream))
     except trees.FileError as error:
         raise CliError(f'cannot read "{trees.join(source, error.path)}": {error.reason}') from None

@@ -121,6 +121,14 @@ def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[T
     return resolved
 
 
+def find_job(session: Session, *words: str) -> Target:
+    """Resolve a job's name, or the name of a bundle with one job."""
+    first, *others = find_jobs(session, words, manual=True)
+    if others:
+        raise UsageError(f'"{words[0]}" has {len(others) + 1} jobs; name one of them, such as {first}')
+    return first
+
+
 def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
     bundle_jobs = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}).items
     if not bundle_jobs:

@@ -7,14 +7,16 @@ import socket
 import ssl
 import time
 from collections import deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from threading import Condition, Thread
 from typing import Self
 
 from rmctl.cli import messages
 from rmctl.cli.client.http import Client, describe_connection_error
 from rmctl.cli.client.version_skew import UNSUPPORTED_PREFIXES
-from rmctl.cli.errors import ApiStatusError, CliError, Unreachable
+from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, Unreachable
 from rmctl.resources import streams
 from rmctl.resources.streams import Channel, Exit, Frame, Malformed, StreamRequest
 
@@ -65,14 +67,27 @@ class Stream:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self.close()
+        """End the stream, and with it whatever it is running in the job."""
+        self._finish(CliError("the stream was closed"))
 
-    def send(self, data: bytes) -> bool:
-        """Send input, blocking while the job is not reading. Returns False if the stream has ended."""
-        return all(map(self._put, streams.split(Channel.INPUT, data)))
+    def feed(self, read: Callable[[int], bytes]) -> None:
+        """Send what `read` returns, in the background, and then close the input.
 
-    def close_input(self) -> None:
-        self._put(Frame(Channel.CLOSE))
+        If it fails, `receive` raises BadEnvironment, because a half-close would pass for the end of the input.
+        """
+
+        def run() -> None:
+            try:
+                self.send(iter(partial(read, streams.MAX_FRAME_BYTES), b""))
+            except (OSError, ValueError) as error:
+                self._finish(BadEnvironment(f"cannot read the input: {getattr(error, 'strerror', None) or error}"))
+
+        Thread(target=run, daemon=True).start()
+
+    def send(self, chunks: Iterable[bytes]) -> None:
+        """Send the whole input, unless the stream ends first. Blocks while the job is not reading."""
+        if all(self._put(frame) for data in chunks for frame in streams.split(Channel.INPUT, data)):
+            self._put(Frame(Channel.CLOSE))
 
     def resize(self, rows: int, columns: int) -> None:
         self._put(Frame(Channel.RESIZE, streams.TERMINAL_SIZE.pack(rows, columns)))
@@ -90,10 +105,6 @@ class Stream:
         assert self._end is not None
         self.exit = self._end
         return None
-
-    def close(self, error: CliError | None = None) -> None:
-        """End the stream, and with it whatever it is running in the job. `receive` then raises `error`."""
-        self._finish(error or CliError("the stream was closed"))
 
     def _put(self, frame: Frame) -> bool:
         with self._changed:

@@ -24,7 +24,6 @@ from rmctl.resources.streams import Channel, Connect
 
 LOOPBACK = "127.0.0.1"
 FORWARD = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
-CHUNK_BYTES = 256 * 1024
 ACCEPT_RETRY_SECONDS = 0.1
 FINAL_REFUSALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
 
@@ -71,25 +70,11 @@ class Tunnels(ExitStack):
     def relay(
         self, port: int, read: Callable[[int], bytes], write: Callable[[bytes], object], finish: Callable[[], object]
     ) -> None:
-        """Relay one connection, and call `finish` at the job's half-close. Raises OSError if the local end fails."""
-        failures: list[OSError] = []
+        """Relay one connection, and call `finish` at the job's half-close."""
         with self._open(Connect(port)) as stream:
-
-            def send_input() -> None:
-                try:
-                    while (data := read(CHUNK_BYTES)) and stream.send(data):
-                        pass
-                    stream.close_input()
-                except OSError as error:
-                    failures.append(error)
-                    stream.close()
-
-            threading.Thread(target=send_input, daemon=True).start()
-            try:
-                for frame in iter(stream.receive, None):
-                    _ = finish() if frame.channel == Channel.CLOSE else write(frame.data)
-            except CliError as error:
-                raise (failures[0] if failures else error) from None
+            stream.feed(read)
+            while frame := stream.receive():
+                _ = finish() if frame.channel == Channel.CLOSE else write(frame.data)
 
     def _stop_accepting(self, listener: socket.socket) -> None:
         self._closed.set()
@@ -111,7 +96,7 @@ class Tunnels(ExitStack):
             except CliError as error:
                 if isinstance(error, ApiStatusError) and error.code in FINAL_REFUSALS:
                     self.refusals.put(error)
-                elif not self._closed.is_set():
+                elif not (self._closed.is_set() or isinstance(error, BadEnvironment)):  # or the local end reset it
                     warn("; ".join(filter(None, (error.message, error.hint))))
                 # A reset tells the local program that the data is incomplete.
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client.copying import download, upload
+from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.session import Session
-from rmctl.cli.commands.port_forward import find_job
 from rmctl.cli.errors import UsageError
 
 LOCATION = "a local path, or JOB:PATH; a relative PATH starts in the job's directory"

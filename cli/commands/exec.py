@@ -18,16 +18,17 @@ from typing import Annotated, NoReturn, TextIO
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.stream import Stream, StreamsUnsupported, open_stream
-from rmctl.cli.client.targets import Target, jobs
-from rmctl.cli.errors import BadEnvironment, CliError, TimedOut, UsageError
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import CliError, TimedOut, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import print_info, safe_lines, warn
 from rmctl.resources.records.exits import signal_name
-from rmctl.resources.streams import MAX_FRAME_BYTES, Channel, Exec, Exit
+from rmctl.resources.streams import Channel, Exec, Exit
 
 DEFAULT_TIMEOUT_SECONDS = 60.0
 MAX_BUFFERED_SECONDS = 600.0
@@ -55,13 +56,14 @@ def execute(
     session: Session = context.obj
     is_json = bool(session.output("json"))
     seconds = 0.0 if timeout in (None, "0", "0s") else parse_duration(timeout, "--timeout")
-    target, command = _split_job_and_command(words)
+    names, command = _split_job_and_command(words)
     idle_seconds = DEFAULT_TIMEOUT_SECONDS if timeout is None and not tty else 0
     request = Exec(tuple(command), tty, timeout_seconds=seconds, idle_seconds=idle_seconds)
     if is_json and tty:
         raise UsageError("-t and -o json cannot be combined")
     if is_json and timeout is not None and not 0 < seconds <= MAX_BUFFERED_SECONDS:
         raise UsageError(f"--timeout {timeout}: must be more than 0 and at most 10m with -o json")
+    target = find_job(session, *names)
     if not is_json:
         try:
             return run_in_job(session, target, request, stdin=stdin, timeout=timeout or "")
@@ -73,12 +75,12 @@ def execute(
     return _run_buffered(session, target, request, timeout or "60s", stdin=stdin, is_json=is_json)
 
 
-def _split_job_and_command(words: list[str]) -> tuple[Target, list[str]]:
+def _split_job_and_command(words: list[str]) -> tuple[list[str], list[str]]:
     job_arg_count = 2 if words[0] in (JOB.name, JOB.plural, *JOB.short) else 1
     command = words[job_arg_count:]
     if not command:
         raise UsageError("a command is required: rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
-    return jobs(words[:job_arg_count])[0], command
+    return words[:job_arg_count], command
 
 
 def require_terminal() -> None:
@@ -96,10 +98,7 @@ def run_in_job(session: Session, target: Target, request: Exec, *, stdin: bool, 
         stream = stack.enter_context(open_stream(session.client, paths.item(target, session.project), request))
         if request.tty:
             stack.enter_context(_attached_terminal(stream, request, is_raw=stdin))
-        if stdin and sys.stdin is not None:
-            Thread(target=_send_stdin, args=(stream, sys.stdin.fileno()), daemon=True).start()
-        else:
-            stream.close_input()
+        stream.feed(read_stdin if stdin and sys.stdin is not None else lambda _size: b"")
         write_output = stack.enter_context(_writing(sys.stdout, is_raw=request.tty))
         write_error = stack.enter_context(_writing(sys.stderr, is_raw=request.tty))
         while frame := stream.receive():
@@ -133,15 +132,9 @@ def _attached_terminal(stream: Stream, request: Exec, *, is_raw: bool) -> Iterat
             signal.signal(number, handler)
 
 
-def _send_stdin(stream: Stream, handle: int) -> None:
-    """A failed read ends the stream, because the command would mistake a half-close for the end of its input."""
-    try:
-        while select.select([handle], [], []) and (data := os.read(handle, MAX_FRAME_BYTES)):
-            if not stream.send(data):
-                return
-        stream.close_input()
-    except OSError as error:
-        stream.close(BadEnvironment(f"cannot read stdin: {error.strerror}"))
+def read_stdin(size: int) -> bytes:
+    select.select([0], [], [])  # another process may have made it non-blocking
+    return os.read(0, size)
 
 
 @contextmanager

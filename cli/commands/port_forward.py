@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 import sys
-from functools import partial
 from typing import Annotated
 
 import typer
 
-from rmctl.cli.client.fetching import find_jobs
+from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tunnels import Tunnels, parse_forward
+from rmctl.cli.commands.exec import read_stdin
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import out
 
@@ -37,19 +36,11 @@ def port_forward(
         raise UsageError(f'--stdio takes one port of the job and no local port, got "{" ".join(ports)}"')
     with Tunnels(session, find_job(session, job)) as tunnels:
         if stdio:
-            tunnels.relay(forwards[0].port, partial(os.read, 0), _write, _close_stdout)
+            tunnels.relay(forwards[0].port, read_stdin, _write, _close_stdout)
             return 0
         out("\n".join([tunnels.listen(forward) for forward in forwards]))
         sys.stdout.flush()
         raise tunnels.refusals.get()
-
-
-def find_job(session: Session, word: str) -> Target:
-    """Resolve a job's name, or the name of a bundle with one job."""
-    first, *others = find_jobs(session, [word], manual=True)
-    if others:
-        raise UsageError(f'"{word}" has {len(others) + 1} jobs; name one of them, such as {first}')
-    return first
 
 
 def _write(data: bytes) -> None:

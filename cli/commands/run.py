@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.fetching import fetch, find_job
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.job_settings import copy_settings
 from rmctl.cli.client.kinds import JOB
@@ -22,7 +22,6 @@ from rmctl.cli.client.tunnels import forwarding_if_possible, parse_forward
 from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
 from rmctl.cli.commands.exec import require_terminal, run_in_job
-from rmctl.cli.commands.port_forward import find_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
 from rmctl.cli.commands.run_fetch import fetch_after, with_time_to_fetch
 from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError

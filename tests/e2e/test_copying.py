@@ -150,7 +150,7 @@ def test_python_runs_commands_and_copies_files(fleet: Fleet, tmp_path: Path) -> 
     assert (done.returncode, (tmp_path / "twice").read_bytes() == 2 * data) == (-signal.SIGTERM, True)
     with pytest.raises(TimeoutError):
         client.exec("shop", ["sleep", "1000"], timeout=0.1)
-    with pytest.raises(Error, match="cannot read stdin"):
+    with pytest.raises(Error, match="cannot read the input"):
         client.exec("shop", ["cat"], stdin=stdin)
 
     job = client.map(["sh", "-c", "echo $RM_PARAM_LR >$RM_TASK_DIR/lr"], [{"lr": 1}, {"lr": 2}], cpu=0.1)

@@ -14,7 +14,7 @@ import pytest
 from rmctl.cli.client.stream import open_stream
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from rmctl.resources import streams
-from rmctl.resources.streams import Channel, Exec, Exit, Frame
+from rmctl.resources.streams import Channel, Connect, Exec, Exit, Frame
 from tests.support import postgres
 from tests.support import stream_scenarios as scenarios
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
@@ -155,9 +155,9 @@ def test_an_operator_enters_only_their_own_jobs_until_their_token_is_revoked(sit
     assert closed["input_bytes"] == len(f"sleep {seconds}\n")
 
 
-def test_a_caller_has_at_most_32_streams_and_the_metric_counts_them(site: Site) -> None:
-    """A stream counts until its client closes it, so these need no running commands."""
-    body = streams.request_document(Exec(("true",), idle_seconds=60))
+def test_a_caller_has_at_most_32_streams_and_repeated_connections_share_an_audit_event(site: Site) -> None:
+    """A stream counts until its client closes it, so these need no connection to the job."""
+    body = streams.request_document(Connect(7, check=True))
     with closing(client_of(site.fleet)) as client, ExitStack() as stack:
         until(lambda: "rm_streams 0.0" in client.text("/metrics"))
         for _ in range(32):
@@ -167,6 +167,12 @@ def test_a_caller_has_at_most_32_streams_and_the_metric_counts_them(site: Site) 
         assert (raised.value.code, "rm_streams 32.0" in client.text("/metrics")) == (429, True)
         stack.close()
         until(lambda: "rm_streams 0.0" in client.text("/metrics"))
+    events = json.loads(site.fleet.rmctl("events", "job/shop/primary/main", "-o", "json").out)["items"]
+    assert [event["count"] for event in events if "connect to port 7" in json.dumps(event)] == [1]
+
+
+def test_a_bundle_with_one_job_stands_for_that_job(site: Site) -> None:
+    assert run(site.fleet, "exec", "shop", "--", "printenv", "RM_JOB") == (0, b"main\n", "")
 
 
 def test_a_bad_request_or_frame_gets_one_error(site: Site) -> None:

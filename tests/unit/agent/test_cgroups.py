@@ -11,6 +11,7 @@ import pytest
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.launch import Launched, launch
+from rmctl.agent.jobs.watchdog import WatchedCommand
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.files import replace_json
 from rmctl.agent.shim.task_record import BATCH_FILE, DOORBELL_FILE, read_record
@@ -158,3 +159,11 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     exit_status = directory.exit()
     assert exit_status is not None
     assert ((group / "cgroup.procs").read_text(), exit_status.signal, exit_status.reason) == ("0", number, reason)
+
+
+def test_an_exec_command_joins_the_cgroup_of_its_job(tmp_path: Path):
+    members = a_group(tmp_path) / "cgroup.procs"
+    watched = WatchedCommand(["cat", str(members)], {"PATH": os.defpath}, tmp_path, (), "", cgroup=str(members.parent))
+    output = watched.process.communicate()
+    watched.release(kill_command=False)
+    assert output == (b"0", b"")
