@@ -75,7 +75,7 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     code, out, err = current.rmctl("exec", "site/web", "--", "cat", "greeting")
     assert (code, out, "the agent on box is too old for this request, so secrets are" in err) == (0, "hello", True)
     assert current.rmctl("exec", "site/web", "--timeout", "0", "--", "true").code == 3
-    code, _, err = current.rmctl("cp", "site/web:greeting", str(tmp_path / "copy"))
+    code, _, err = current.rmctl("cp", "site/web:greeting", str(current.directory))
     assert (code, "upgrade the agent on box" in err) == (3, True)
     assert output(previous, "get", "jobs").splitlines()[1].split()[0] == "job/site/primary/web"
     assert "box" in output(previous, "describe", "job/site/primary/web")

@@ -172,7 +172,7 @@ def test_a_caller_has_at_most_32_streams_and_repeated_connections_share_an_audit
 
 
 def test_a_bundle_with_one_job_stands_for_that_job(site: Site) -> None:
-    assert run(site.fleet, "exec", "shop", "--", "printenv", "RM_JOB") == (0, b"main\n", "")
+    assert run(site.fleet, "exec", "shop", "--", "printenv", "RM_JOB") == (0, b"shop/primary/main\n", "")
 
 
 def test_a_bad_request_or_frame_gets_one_error(site: Site) -> None:
