@@ -25,7 +25,7 @@ from rmctl.cli.errors import CliError as Error
 from rmctl.cli.errors import UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import MAX_SPEC_BYTES
-from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff
+from rmctl.cli.manifests.one_off import JOB_NAME, Array, OneOff, parse_gpus
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import Document, ready, spec, status
 from rmctl.resources.quantities import format_bytes
@@ -45,7 +45,7 @@ class Options(TypedDict, total=False):
     cpu: float
     memory_mib: int
     cores: int
-    gpus: int
+    gpus: int | str
     env: Mapping[str, str]
     send: str | os.PathLike[str]
     time_limit_seconds: float
@@ -128,6 +128,7 @@ class Client:
         """
         _check_type(command, "command", list | tuple, "a list")
         _check_type(stdin, "stdin", bytes | io.RawIOBase | io.BufferedIOBase, "bytes or a binary file")
+        _check_type(stdout, "stdout", io.RawIOBase | io.BufferedIOBase | None, "a binary file")
         request, output, errors = Exec(tuple(command), timeout_seconds=timeout or 0), io.BytesIO(), io.BytesIO()
         with (
             Session(self._flags) as session,
@@ -250,6 +251,8 @@ def _one_off(command: Sequence[str], options: Options) -> OneOff:
         "after": [earlier.name if isinstance(earlier, Job) else earlier for earlier in after],
     }
     fields: Document = {**options, **converted}
+    if isinstance(fields.get("gpus"), str):
+        fields["gpu_model"], fields["gpus"] = parse_gpus(fields["gpus"])
     return OneOff(command, **fields)
 
 

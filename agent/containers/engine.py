@@ -52,6 +52,7 @@ DETACH_KEYS = "ctrl-^,q,7,Z,x,0,K,j,4,W,v,9,B,z,2,Q"
 """Detaching cannot be disabled, even without a terminal, so this replaces Ctrl-P Ctrl-Q with an improbable sequence."""
 EXIT_CODE_POLL_SECONDS = (0.01, 0.05, 0.2, 0.5, 1.0, 3.0, 5.0)
 EXITS_NOT_STARTED = (126, 127)
+EXIT_KILLED = 137
 PODMAN_ATTACH_ERROR = re.compile(rb"Error: .*(read|write) unixpacket .*/attach: .*\n")
 """What Podman appends to a command's output if it loses its connection to the command."""
 GO_MODE_DIRECTORY, GO_MODE_SYMLINK = 1 << 31, 1 << 27
@@ -444,13 +445,13 @@ class Engine:
             self._deadline.clear()
             if stdin is None:
                 yield from self._frames(response)
-                return self._exit_code(exec_path)
+                return self._exit_code(name, exec_path)
             unread = threading.Event()
             arguments = (self._connection.sock, exec_path, stdin, unread)
             threading.Thread(target=self._send_input, args=arguments, daemon=True).start()
             yield from self._attached_output(response.fp, unread, raw=start["Tty"])
             may_be_incomplete = unread.is_set() and self._podman_version and terminal is None
-            code = self._exit_code(exec_path)
+            code = self._exit_code(name, exec_path)
         except (KeyError, TypeError) as error:
             raise EngineUnreachable(f"{self._path} did not report the command's exit code") from error
         if may_be_incomplete and code not in EXITS_NOT_STARTED:
@@ -491,9 +492,15 @@ class Engine:
         finally:
             self.close()  # an upgraded connection cannot be reused for HTTP
 
-    def _exit_code(self, exec_path: str) -> int:
+    def _exit_code(self, container: str, exec_path: str) -> int:
         for delay in EXIT_CODE_POLL_SECONDS:  # the state may lag behind the end of the output
-            if not (state := self._request_json("GET", f"{exec_path}/json"))["Running"]:
+            try:
+                state = self._request_json("GET", f"{exec_path}/json")
+            except EngineError as error:
+                if isinstance(error, EngineUnreachable) or self.find_container(container) is not None:
+                    raise
+                return EXIT_KILLED  # the command ended with its container, which has been removed
+            if not state["Running"]:
                 return int(state["ExitCode"])
             time.sleep(delay)
         raise EngineUnreachable(f"{self._path} closed the connection while the command was still running")

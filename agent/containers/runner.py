@@ -27,6 +27,7 @@ from typing import Any
 
 from rmctl.agent.containers.engine import (
     CHUNK_BYTES,
+    EXIT_KILLED,
     Engine,
     EngineError,
     EngineTimeout,
@@ -46,7 +47,6 @@ RETRY_DELAY_SECONDS = 0.5
 RESIZE_POLL_SECONDS = 0.1
 EXIT_FAILED = 125
 """The exit code if the container cannot be run. Matches `docker run`."""
-EXIT_KILLED = 128 + signal.SIGKILL
 NOT_STARTED = ("created", "configured", "initialized")
 """The states that Docker and Podman report for a container that has not been started."""
 MIB = 1024 * 1024

@@ -95,7 +95,8 @@ async def _dispatch(
     if instance.request.image and f"{path}/".startswith(f"{JOB_DIRECTORY}/"):
         path = posixpath.relpath(path, JOB_DIRECTORY)
     if path.partition("/")[0] in ("", ".."):
-        hint = "use a path relative to that directory; other paths must be absolute, and need a running container"
+        hint = "use a path relative to that directory"
+        hint += ", or an absolute one while the container is running" if instance.request.image else ""
         raise StreamError(403, "Forbidden", f'"{path}" is outside the job\'s directory', hint=hint)
     directory = shared = instance.target.directory
     if isinstance(instance, SlotInstance) and task is not None:

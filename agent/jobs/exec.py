@@ -114,7 +114,7 @@ async def _run(instance: JobInstance, request: Exec, stream: Stream | _Buffers) 
             try:
                 async with anyio.create_task_group() as running:
                     running.start_soon(_feed, stream.receive, stdin, close_input, idle)
-                    running.start_soon(_kill_with_job, instance, watched)
+                    running.start_soon(_kill_with_job, instance, watched, request)
                     with anyio.move_on_after(request.timeout_seconds or None), idle.scope:
                         await wait_in_thread(watched.process.wait)
                     running.cancel_scope.cancel()
@@ -225,11 +225,17 @@ async def _feed(
     close()
 
 
-async def _kill_with_job(instance: JobInstance, watched: WatchedCommand) -> None:
+async def _kill_with_job(instance: JobInstance, watched: WatchedCommand, request: Exec) -> None:
     """The shim misses a command that has cleared its environment, or that starts while the job is ending."""
-    await instance.ended.wait()
-    if not instance.target.wrapper:  # a container's commands end with it, and the proxy may still hold their output
-        _kill(watched)
+    if instance.target.wrapper:  # a container's commands end with it, and the proxy may still hold their output
+        return
+    if request.tty and not request.main and instance.facts.pid:
+        # An interactive shell ignores SIGTERM, and would delay every stop by the whole grace period.
+        with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(instance.facts.pid), "rb", 0) as main_process:
+            await anyio.wait_readable(main_process)
+    else:
+        await instance.ended.wait()
+    _kill(watched)
 
 
 def _kill(watched: WatchedCommand) -> None:

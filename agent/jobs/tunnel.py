@@ -60,9 +60,11 @@ def _dial(addresses: tuple[Address, ...], port: int, in_container: bool) -> sock
         try:
             return socket.create_connection(address, CONNECT_TIMEOUT_SECONDS)
         except OSError as error:
-            errors.append(error.strerror or error)
-    hint = "in a container, the program must listen on 0.0.0.0, not on 127.0.0.1" if in_container else ""
-    raise StreamError(502, "BadGateway", f"cannot connect to port {port} of the job: {errors[0]}", hint=hint)
+            errors.append(error)
+    is_refused = in_container and isinstance(errors[0], ConnectionRefusedError)
+    hint = "in a container, the program must listen on 0.0.0.0, not on 127.0.0.1" if is_refused else ""
+    reason = errors[0].strerror or errors[0]
+    raise StreamError(502, "BadGateway", f"cannot connect to port {port} of the job: {reason}", hint=hint)
 
 
 async def _relay_input(stream: Stream, connection: socket.socket) -> None:

@@ -72,7 +72,7 @@ class StreamDispatcher:
                     await self._serve(attach(channel, opened.ticket, self._credential()), opened, request)
         except* (Disconnected, Malformed, OSError, JoinRejected) as errors:
             if reason := str(root_cause(errors)):
-                log.warning("a stream broke", instance=opened.instance_id, reason=reason)
+                log.info("a stream broke", instance=opened.instance_id, reason=reason)
         finally:
             del self._scopes[opened.ticket]
 

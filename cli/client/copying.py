@@ -12,12 +12,12 @@ from typing import Literal
 from rmctl.agent import trees
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import Stream, open_stream
+from rmctl.cli.client.stream import Stream, open_stream, print_warning
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.errors import FAILED, REFUSED, BadEnvironment, CliError
 from rmctl.cli.output.progress import Progress, open_progress, transfer_bar
-from rmctl.cli.output.terminal import print_info, warn
+from rmctl.cli.output.terminal import warn
 from rmctl.resources.archives import InvalidArchive
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.messages import abridged
@@ -128,7 +128,7 @@ def _output(stream: Stream) -> Iterator[bytes]:
         if frame.channel == Channel.OUTPUT:
             yield frame.data
         elif frame.channel == Channel.ERROR:
-            print_info(frame.data.decode(errors="backslashreplace").removesuffix("\n"))
+            print_warning(frame.data)
 
 
 def _showing(members: Iterable[trees.Member], progress: Progress, label: str) -> Iterator[trees.Member]:

@@ -17,6 +17,7 @@ from rmctl.cli import messages
 from rmctl.cli.client.http import Client, describe_connection_error
 from rmctl.cli.client.version_skew import UNSUPPORTED_PREFIXES
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, Unreachable
+from rmctl.cli.output.terminal import print_info
 from rmctl.resources import streams
 from rmctl.resources.streams import Channel, Exit, Frame, Malformed, StreamRequest
 
@@ -43,6 +44,11 @@ def open_stream(client: Client, job_path: str, request: StreamRequest) -> Stream
             raise StreamsUnsupported("ServerTooOld", message, "upgrade the server") from None
         raise
     return Stream(connection, str(client.address), float(headers.get(streams.PING_HEADER, streams.PING_SECONDS)))
+
+
+def print_warning(data: bytes) -> None:
+    """Print a stderr frame that comes from the agent itself."""
+    print_info(data.decode(errors="backslashreplace").removesuffix("\n"))
 
 
 class Stream:

@@ -21,7 +21,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.stream import Stream, StreamsUnsupported, open_stream
+from rmctl.cli.client.stream import Stream, StreamsUnsupported, open_stream, print_warning
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import CliError, TimedOut, UsageError
 from rmctl.cli.output.durations import parse_duration
@@ -100,7 +100,7 @@ def run_in_job(session: Session, target: Target, request: Exec, *, stdin: bool, 
             stack.enter_context(_attached_terminal(stream, request, is_raw=stdin))
         stream.feed(read_stdin if stdin and sys.stdin is not None else lambda _size: b"")
         write_output = stack.enter_context(_writing(sys.stdout, is_raw=request.tty))
-        write_error = stack.enter_context(_writing(sys.stderr, is_raw=request.tty))
+        write_error = print_warning if request.tty else stack.enter_context(_writing(sys.stderr))
         while frame := stream.receive():
             (write_error if frame.channel is Channel.ERROR else write_output)(frame.data)
     return _exit_code(request, stream.exit, timeout)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import time
 from collections.abc import Sequence
@@ -23,9 +22,9 @@ from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
 from rmctl.cli.commands.exec import require_terminal, run_in_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
-from rmctl.cli.commands.run_fetch import fetch_after, with_time_to_fetch
+from rmctl.cli.commands.run_fetch import check_paths, fetch_after, with_time_to_fetch
 from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
-from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff
+from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff, parse_gpus
 from rmctl.cli.output.durations import parse_duration, parse_time_limit
 from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
@@ -37,7 +36,6 @@ from rmctl.resources.streams import Exec
 
 TIME_LIMIT_EXIT_CODE = 124
 """As in timeout(1)."""
-GPUS = re.compile(r"(?:([A-Za-z0-9][-A-Za-z0-9_.]*):)?([0-9]{1,9})")
 STARTED = ("running", "stopping", "completed", "dropped")
 REPORTED_REASONS = (*BLOCKING_REASONS, "WaitingForJob")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
@@ -138,7 +136,7 @@ def run(
     timeout_seconds = parse_duration(timeout, "--timeout") if timeout else None
     if node and nodes is not None and nodes > 1:
         raise UsageError(f"--node cannot be combined with --nodes {nodes}, which uses a separate node for each rank")
-    forwards, (gpu_model, gpu_count) = [parse_forward(word) for word in port or ()], _parse_gpus(gpus)
+    forwards, (gpu_model, gpu_count) = [parse_forward(word) for word in port or ()], parse_gpus(gpus)
     one_off = OneOff(
         command=command or (),
         name=name,
@@ -208,16 +206,7 @@ def _check_combinations(one_off: OneOff, *, detach: bool) -> None:
         raise UsageError("-i, -t and --fetch cannot be combined with --detach", hint=hint)
     if both := one_off.env.keys() & one_off.secret_env.keys():
         raise UsageError(f"{min(both)} is set by both --env and --secret-env")
-    for path in one_off.fetch:
-        if not path or path.startswith(("/", "~")) or ".." in path.split("/"):
-            raise UsageError(f'--fetch "{path}": must be a relative path inside the working directory')
-
-
-def _parse_gpus(text: str) -> tuple[str, int]:
-    match = GPUS.fullmatch(text)
-    if match is None:
-        raise UsageError(f'--gpus "{text}": expected N or MODEL:N, such as 2 or H100:2')
-    return match[1] or "", int(match[2])
+    check_paths(one_off.fetch)
 
 
 def _parse_secret_variable(assignment: str) -> tuple[str, Document]:

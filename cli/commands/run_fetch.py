@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import posixpath
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from rmctl.cli.client.one_offs import job_of
 from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Unreachable
+from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Unreachable, UsageError
 from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, JOB_NAME, OneOff
 from rmctl.cli.output.terminal import print_info
+
+
+def check_paths(paths: Sequence[str]) -> None:
+    """Refuse, before the command runs, a path that cannot be fetched or whose copy would replace another."""
+    copies: dict[str, str] = {}
+    for path in paths:
+        if not path or path.startswith(("/", "~")) or ".." in path.split("/"):
+            raise UsageError(f'--fetch "{path}": must be a relative path inside the working directory')
+        if "*" in path or "?" in path:
+            raise UsageError(f'--fetch "{path}": patterns are not supported', hint="fetch the files' directory")
+        if (other := copies.setdefault(name := posixpath.basename(path.rstrip("/")), path)) != path:
+            problem = f'--fetch "{other}" and --fetch "{path}" would both be saved as "{name}"'
+            raise UsageError(problem, hint="fetch their directories, or rename one in the command")
 
 
 def with_time_to_fetch(one_off: OneOff) -> OneOff:

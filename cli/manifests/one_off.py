@@ -12,6 +12,7 @@ from rmctl.resources.records.images import JOB_DIRECTORY
 
 Document = dict[str, Any]
 JOB_NAME = "run"
+GPUS = re.compile(r"(?:([A-Za-z0-9][-A-Za-z0-9_.]*):)?([0-9]{1,9})")
 DEFAULT_VCPU = 0.5
 KEEP_SECONDS = 3600.0
 BATCH_KEEP_SECONDS = 7 * 86400.0
@@ -98,6 +99,14 @@ class Resolved(NamedTuple):
     blob: str
     after: Mapping[str, str]
     after_uids: Mapping[str, str]
+
+
+def parse_gpus(text: str) -> tuple[str, int]:
+    """Return the model, which may be empty, and the number."""
+    match = GPUS.fullmatch(text)
+    if match is None:
+        raise UsageError(f'--gpus "{text}": expected N or MODEL:N, such as 2 or H100:2')
+    return match[1] or "", int(match[2])
 
 
 def bundle_of(run: OneOff, resolved: Resolved) -> Document:

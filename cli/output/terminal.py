@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import termios
 from collections.abc import Iterable
 from typing import TextIO
 
@@ -72,8 +73,15 @@ def out_lines(lines: Iterable[str]) -> None:
 def print_info(text: str) -> None:
     """Print one line of progress or advice on stderr."""
     sys.stdout.flush()
-    sys.stderr.write(safe(text) + "\n")
+    sys.stderr.write(safe(text) + ("\r\n" if _is_raw(sys.stderr) else "\n"))
     sys.stderr.flush()
+
+
+def _is_raw(stream: TextIO) -> bool:
+    try:
+        return stream.isatty() and not termios.tcgetattr(stream)[1] & termios.OPOST
+    except (termios.error, OSError):
+        return False
 
 
 def warn(text: str) -> None:

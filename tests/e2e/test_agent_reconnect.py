@@ -9,9 +9,15 @@ import anyio
 import pytest
 
 from tests.support.fake_agents import FakeAgents, prepare_directory
-from tests.support.fleet import a_fleet
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
 
 AGENTS = 40
+
+
+def ready_reasons(fleet: Fleet) -> list[str]:
+    nodes = json.loads(fleet.rmctl("get", "nodes", "-o", "json").out)["items"]
+    return [c["reason"] for node in nodes for c in node["status"]["conditions"] if c["type"] == "Ready"]
 
 
 @pytest.mark.req("S17")
@@ -32,13 +38,9 @@ async def test_agents_reconnect_after_a_server_restart():
             await asyncio.to_thread(fleet.server)
             with anyio.fail_after(60):
                 await fakes.all_connected()
-            listed = await asyncio.to_thread(fleet.rmctl, "get", "nodes", "-o", "json")
+            await asyncio.to_thread(
+                until, lambda: ready_reasons(fleet), lambda reasons: reasons == ["Connected"] * AGENTS
+            )
             events = await asyncio.to_thread(fleet.rmctl, "events", "-o", "json")
-    statuses = [node["status"] for node in json.loads(listed.out)["items"]]
-    assert len(statuses) == AGENTS
-    assert {c["reason"] for status in statuses for c in status["conditions"] if c["type"] == "Ready"} <= {
-        "Connected",
-        "Silent",
-    }
     assert "no heartbeat: lost" not in events.out
     assert len(fakes.arrivals) >= 2 * AGENTS

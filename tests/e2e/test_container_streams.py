@@ -57,3 +57,9 @@ def test_the_command_dies_with_the_agent(fleet: Fleet) -> None:
     until(lambda: not find_processes(seconds))
     fleet.restart_agent("node")
     until(lambda: fleet.rmctl("exec", JOB, "--", "true").code == 0)
+
+
+def test_a_shell_ends_with_its_container(fleet: Fleet) -> None:
+    manifest = SLEEPER.replace("NAME", "brief") + f"      image: {IMAGE}\n      stopGraceSeconds: 0\n"
+    assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
+    scenarios.check_stop_under_a_shell(fleet, "brief/main")

@@ -152,6 +152,8 @@ def test_python_runs_commands_and_copies_files(fleet: Fleet, tmp_path: Path) -> 
         client.exec("shop", ["sleep", "1000"], timeout=0.1)
     with pytest.raises(Error, match="cannot read the input"):
         client.exec("shop", ["cat"], stdin=stdin)
+    with pytest.raises(TypeError, match="stdout must be a binary file"):
+        client.exec("shop", ["true"], stdout=-1)
 
     job = client.map(["sh", "-c", "echo $RM_PARAM_LR >$RM_TASK_DIR/lr"], [{"lr": 1}, {"lr": 2}], cpu=0.1)
     assert job.wait().ok

@@ -17,6 +17,7 @@ import pytest
 
 from rmctl.cli.client.stream import open_stream
 from rmctl.cli.errors import ApiStatusError
+from rmctl.client import Client
 from rmctl.resources.streams import Exec
 from tests.support import session_scenarios as scenarios
 from tests.support.fleet import COMMAND, Fleet, a_fleet
@@ -139,6 +140,11 @@ def test_a_second_client_cannot_run_the_command_again(fleet: Fleet) -> None:
         assert scenarios.echo(client, b"still here\n") == b"still here\n"
         client.stdin.close()
         assert client.finish() == (0, b"", "")
+
+
+def test_python_selects_a_gpu_model(fleet: Fleet) -> None:
+    job = Client(server=f"unix:{fleet.directory}/rmctl.sock").submit(["printenv", "RM_DEVICES"], gpus="4090:1")
+    assert (job.wait().ok, job.logs()) == (True, "GPU-4090\n")
 
 
 def test_the_time_limit_decides_the_exit_code_even_if_the_command_exits_cleanly(fleet: Fleet) -> None:
@@ -276,6 +282,8 @@ def test_ssh_reaches_the_job_from_the_manual(fleet: Fleet, cwd: Path) -> None:
         ("run -i --detach -- sh", "cannot be combined with --detach"),
         ("run --fetch a --detach -- sh", "cannot be combined with --detach"),
         ("run --fetch a/../../b -- sh", '--fetch "a/../../b": must be a relative path'),
+        ("run --fetch a/r --fetch b/r/ -- sh", 'would both be saved as "r"'),
+        ("run --fetch *.csv -- sh", "patterns are not supported"),
         ("run --gpus H100 -- sh", '--gpus "H100": expected N or MODEL:N'),
         (f"run --secret-env A={SECRET} -- sh", "must be NAME=SECRET/KEY"),
         ("run --env A=1 --secret-env A=db/password -- sh", "A is set by both"),

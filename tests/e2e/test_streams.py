@@ -89,6 +89,11 @@ def test_a_shell_gets_a_real_terminal(site: Site) -> None:
     scenarios.check_terminal(site.fleet, JOB)
 
 
+def test_an_idle_shell_does_not_delay_a_stop(site: Site) -> None:
+    apply(site.fleet, SLEEPER.replace("NAME", "patient") + "      stopGraceSeconds: 3600\n")
+    scenarios.check_stop_under_a_shell(site.fleet, "patient/main")
+
+
 @pytest.mark.parametrize("with_unread_input", [False, True])
 def test_a_command_dies_with_its_client(site: Site, with_unread_input: bool) -> None:
     scenarios.check_orphans(site.fleet, JOB, with_unread_input=with_unread_input)

@@ -107,6 +107,14 @@ def check_terminal(fleet: Fleet, job: str) -> None:
     until(lambda: not find_processes(seconds))
 
 
+def check_stop_under_a_shell(fleet: Fleet, job: str) -> None:
+    """The job's grace period must be longer than any wait, or irrelevant because its main process ignores SIGTERM."""
+    with open_shell(fleet, job) as terminal:
+        assert fleet.rmctl("stop", job, "--now").code == 0
+        terminal.expect("the job was stopped while env was running\r\n")
+        assert terminal.process.wait() == 128 + signal.SIGKILL
+
+
 def check_orphans(fleet: Fleet, job: str, *, with_unread_input: bool, **env: str) -> None:
     """With unread input, every buffer between the client and the command is full, so no end of file gets through."""
     seconds = a_long_sleep()
