@@ -15,7 +15,7 @@ HEADER = struct.Struct("!BI")
 TERMINAL_SIZE = struct.Struct("!HH")
 """The data of a resize frame: rows, then columns."""
 MAX_FRAME_BYTES = 256 * 1024
-WINDOW_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 2 * 1024 * 1024))
+WINDOW_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1536 * 1024))
 """A fixed gRPC window: large enough for a distant node, and a bound on what a stalled reader costs."""
 PING_SECONDS = 5.0
 SILENCE_SECONDS = 45.0

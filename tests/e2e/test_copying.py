@@ -82,7 +82,7 @@ def test_a_failed_copy_says_why_and_changes_nothing(fleet: Fleet, tmp_path: Path
         ((f"{local}/d", "shop:x/escaped"), 3, "leads through a symlink"),
         ((f"{local}/d", "shop:x/"), 3, "leads through a symlink"),
         (("shop:d/../../f", local), 3, "outside the job's directory"),
-        (("shop:/etc/passwd", local), 3, "need a running container"),
+        (("shop:/etc/passwd", local), 3, "hint: use a path relative to that directory\n"),
         (("shop:missing", local), 1, 'cannot read "missing" in the job: no such file'),
         ((f"{local}/missing", "shop:"), 1, f'cannot read "{local}/missing": no such file'),
         ((f"{local}/d", "shop:missing/"), 1, "no such file"),

@@ -174,7 +174,7 @@ def test_results_are_fetched_after_a_failure_and_before_a_short_keep_applies(fle
     script = "mkdir out; echo 1 >out/a; echo 2 >b; exit 4"
     result = fleet.rmctl("run", "--name=fit", "--keep=1h", "--fetch=out", "--fetch=b", "--", "sh", "-c", script)
     assert (result.code, (cwd / "out/a").read_text(), (cwd / "b").read_text()) == (4, "1\n", "2\n")
-    assert fleet.rmctl("get", "bundle/fit", "-o", "jsonpath={.spec.deleteAfterSeconds}").out.strip() == "3600"
+    assert json.loads(fleet.rmctl("get", "bundle/fit", "-o", "json").out)["spec"]["deleteAfterSeconds"] == 3600
 
 
 def test_a_failed_fetch_retains_the_bundle_and_prints_the_copy_command(fleet: Fleet, cwd: Path) -> None:

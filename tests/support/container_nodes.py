@@ -41,11 +41,12 @@ exec podman system service --time 0 unix://{socket}
 class ContainerNode:
     """`address` is the node's IP address, and `socket` is its engine's socket."""
 
-    def __init__(self, address: str, socket: Path, pid: int, environment: Mapping[str, str]) -> None:
+    def __init__(self, address: str, socket: Path, pid: int, mounts: str, environment: Mapping[str, str]) -> None:
         self.address = address
         self.socket = socket
         self.enter = ("nsenter", "--net", f"--target={pid}")
         """A prefix that runs a command in the node's network namespace."""
+        self._mounts = mounts
         self._environment = environment
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
@@ -57,7 +58,7 @@ class ContainerNode:
         return (result.stdout or result.stderr).strip()
 
     def podman(self, *args: str, stdin: bytes = b"") -> str:
-        command = [*self.enter, "--mount", "podman", *args]
+        command = [*self.enter, f"--mount={self._mounts}", "podman", *args]
         result = subprocess.run(command, env=self._environment, input=stdin, capture_output=True, check=False)
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout.decode()
@@ -94,8 +95,10 @@ def a_container_node(address: str = "192.0.2.1", backend: str = "netavark") -> I
         command = ["unshare", "--net", "--mount", "sh", "-ec", SET_UP.format(address=address, socket=socket)]
         with running_process(command, environment, directory / "engine.log") as process:
             wait_for_engine(process, socket)
-            node = ContainerNode(address, socket, process.pid, environment)
+            # Copying files can leave the engine's main thread in a container's mount namespace, so this pins its own.
             with Path(f"/proc/{process.pid}/ns/mnt").open("rb") as namespace:
+                mounts = f"/proc/{os.getpid()}/fd/{namespace.fileno()}"
+                node = ContainerNode(address, socket, process.pid, mounts, environment)
                 try:
                     node.podman("load", stdin=_image_archive())
                     yield node
