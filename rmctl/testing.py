@@ -32,7 +32,7 @@ from rmctl.resources.conditions import Condition, find
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.workflow_run import Completion, RunRecord, is_nested
+from rmctl.resources.records.workflow_run import NESTED, Completion, RunRecord, is_nested
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import to_wire
 from rmctl.store import effects, events, queue, resources, workflow_runs
@@ -303,7 +303,8 @@ class _Journal:
             case "end":
                 self._records[name] = {**request, "next": "failed" if "error" in request else "done"}
             case "checkpoint" if not self.is_replaying:
-                self._records[name] = {"next": "done", "result": outcomes.encode(self._checkpoints.get(name), [])}
+                value = outcomes.encode(self._checkpoints.get(name), [])
+                self._records[name] = {"next": "done", "result": {NESTED: value} if "nested" in request else value}
         return self._records.get(name, {"next": "waits" if self.is_replaying else "run"})
 
 

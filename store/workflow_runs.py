@@ -82,11 +82,11 @@ def create_attempt(tx: Tx, run: RunRecord, attempt: int) -> RunRecord:
     put(tx, new_run)
     steps = workflow_steps.c
     if run.state == "interrupted":
-        tx.write(update(workflow_steps).where(steps.run_id == run.run_id).values(run_id=new_run.run_id))
+        tx.write(update(workflow_steps).where(steps.run_id == run.run_id).values(run_id=new_run.run_id, epoch=0))
         return new_run
     uncertain = (steps.state == "started") & (steps.manual == 1)
     statement = select(workflow_steps).where(steps.run_id == run.run_id, (steps.state == "done") | uncertain)
-    rows = [{**row._mapping, "run_id": new_run.run_id} for row in tx.execute(statement)]
+    rows = [{**row._mapping, "run_id": new_run.run_id, "epoch": 0} for row in tx.execute(statement)]
     if rows:
         tx.write(insert(workflow_steps), rows)
     return new_run

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator, Sequence
+from math import inf
 from typing import Any, Literal
 
-from sqlalchemy import delete, insert, select, update
+from sqlalchemy import delete, func, insert, select, update
 
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.workflow_run import SKIP_PREFIX, RunRecord, StepRecord, is_nested
+from rmctl.resources.records.workflow_run import NESTED, SKIP_PREFIX, RunRecord, StepRecord, is_nested
 from rmctl.store import events, workflow_runs
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.db.tables import workflow_steps as table
@@ -19,6 +21,8 @@ from rmctl.store.effects import truncate_error
 Next = Literal["run", "waits"]
 CHECKPOINT = 2
 """The value of the `manual` column for a step that only an operator can complete."""
+NO_ERROR = ""
+"""Release 0.2.0 stored NULL instead, and no result for a failed step. This is how its rows are recognized."""
 
 
 def list_of(tx: Tx, run_id: str) -> tuple[StepRecord, ...]:
@@ -30,8 +34,9 @@ def list_of(tx: Tx, run_id: str) -> tuple[StepRecord, ...]:
 def history(tx: Tx, run: RunRecord) -> Document:
     """Return the step names that guide a new execution.
 
-    `ended` is in order of completion. `begun` never finished, and `doubt` is its manual part. `retry` holds the steps
-    that a fork runs again. `waive` holds those that may be skipped, and `by` the checkpoint that approved this.
+    `ended` is in order of completion. `begun` never finished, and `doubt` is its manual part. `free` holds the steps
+    that may come at any time or never: nested ones, and those that a fork runs again. `waive` holds those that may be
+    skipped, and `by` the checkpoint that approved this.
     """
     steps = list_of(tx, run.run_id)
     approvals = [step for step in steps if step.name.startswith(SKIP_PREFIX) and step.state == "done"]
@@ -39,21 +44,38 @@ def history(tx: Tx, run: RunRecord) -> Document:
         if step.epoch < run.epoch - 1:  # the previous execution did not need it, so the code was restored
             forget(tx, run, step.name)
     approval = next((step for step in reversed(approvals) if step.epoch >= run.epoch - 1), None)
-    own = [step for step in steps if not step.name.startswith(SKIP_PREFIX) and not is_nested(step.result)]
+    nested = set(_nested_names(steps))
+    own = [step for step in steps if not step.name.startswith(SKIP_PREFIX) and step.name not in nested]
     ended = sorted((step for step in own if step.state != "started"), key=lambda step: step.ended_at or 0.0)
     begun = [step for step in own if step.state == "started"]
     source = workflow_runs.lineage(tx, run)[1]
+    retried = [step.name for step in (list_of(tx, source.run_id) if source else ()) if step.state == "failed"]
     return {
         "ended": [step.name for step in ended],
         "begun": [step.name for step in begun],
         "doubt": [step.name for step in begun if step.manual and not step.checkpoint],
         "waive": [step.name for step in own if approval and step.started_at <= approval.started_at],
         "by": approval and approval.name,
-        "retry": [step.name for step in (list_of(tx, source.run_id) if source else ()) if step.state == "failed"],
+        "free": [*sorted(nested), *retried],
     }
 
 
-def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool) -> StepRecord | Next:
+def _nested_names(steps: Sequence[StepRecord]) -> Iterator[str]:
+    """A legacy step counts as nested if it started during another step."""
+    busy_until = -inf
+    for step in steps:
+        if is_nested(step.result) or (step.legacy and step.started_at < busy_until):
+            yield step.name
+        busy_until = max(busy_until, inf if step.ended_at is None else step.ended_at)
+
+
+def last_progress_epoch(tx: Tx, run: RunRecord) -> int:
+    """Return the last epoch of this attempt in which a step finished or an operator completed one, or 0."""
+    statement = select(func.max(table.c.epoch)).where(table.c.run_id == run.run_id, table.c.state != "started")
+    return int(tx.execute(statement).scalar_one() or 0)
+
+
+def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool, nested: bool = False) -> StepRecord | Next:
     """Start a step. Returns its record if it has already finished, or `run` if the caller must run it.
 
     If an earlier process started a manual step but did not finish it, the outcome is unknown. The result is then
@@ -62,8 +84,7 @@ def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool) -> StepRecord | Ne
     _fence(tx, run)
     step = find(tx, run.run_id, name)
     if step is None:
-        row = {"run_id": run.run_id, "name": name, "manual": int(manual), "started_at": tx.now}
-        tx.write(insert(table).values(state="started", epoch=run.epoch, **row))
+        _insert(tx, run, name, int(manual), nested=nested)
         return "run"
     if step.state != "started":
         return step
@@ -84,17 +105,22 @@ def find_answer(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
     return step
 
 
-def checkpoint(tx: Tx, run: RunRecord, name: str, why: str | None = None) -> StepRecord | Next:
+def checkpoint(tx: Tx, run: RunRecord, name: str, why: str | None = None, *, nested: bool = False) -> StepRecord | Next:
     """Make the run wait for an operator to complete a step, unless it has finished. Raises Superseded."""
     _fence(tx, run)
     step = find(tx, run.run_id, name)
     if step is not None and step.state != "started":
         return step
     if step is None:
-        row = {"run_id": run.run_id, "name": name, "manual": CHECKPOINT, "started_at": tx.now}
-        tx.write(insert(table).values(state="started", epoch=run.epoch, **row))
+        _insert(tx, run, name, CHECKPOINT, nested=nested)
     wait(tx, run, name, why)
     return "waits"
+
+
+def _insert(tx: Tx, run: RunRecord, name: str, manual: int, *, nested: bool) -> None:
+    row = {"run_id": run.run_id, "name": name, "manual": manual, "started_at": tx.now, "error": NO_ERROR}
+    mark = canonical({NESTED: None}) if nested else None
+    tx.write(insert(table).values(state="started", epoch=run.epoch, result=mark, **row))
 
 
 def warn(tx: Tx, run: RunRecord, name: str, lost: str) -> None:
@@ -124,7 +150,7 @@ def record_state(
         "state": state,
         "epoch": run.epoch,
         "result": None if result is None else canonical(result),
-        "error": None if error is None else truncate_error(error),
+        "error": NO_ERROR if error is None else truncate_error(error),
     }
     values["ended_at"] = None if state == "started" else tx.now
     if find(tx, run.run_id, name) is not None:
@@ -141,8 +167,10 @@ def resolve(tx: Tx, run: RunRecord, *, happened: bool, result: Any = None) -> No
     """Record whether the step that a run is waiting on actually happened, and resume the run."""
     assert run.waits_for is not None
     if happened:
-        stored = None if result is None else canonical(result)
-        tx.write(_update(run.run_id, run.waits_for).values(state="done", ended_at=tx.now, result=stored))
+        step = find(tx, run.run_id, run.waits_for)
+        stored = canonical({NESTED: result} if step is not None and is_nested(step.result) else result)
+        values = {"state": "done", "ended_at": tx.now, "epoch": run.epoch, "result": stored}
+        tx.write(_update(run.run_id, run.waits_for).values(**values))
     else:
         forget(tx, run, run.waits_for)
     workflow_runs.change(tx, run, state="pending", waits_for=None, error=None)
@@ -174,5 +202,6 @@ def _update(run_id: str, name: str) -> Any:
 def _record(row: Any) -> StepRecord:
     result = None if row.result is None else json.loads(row.result)
     checkpoint = row.manual == CHECKPOINT
-    times = (row.started_at, row.ended_at)
-    return StepRecord(row.name, row.state, bool(row.manual), row.epoch, result, row.error, checkpoint, *times)
+    legacy = (row.result if row.state == "failed" else row.error) is None
+    details = (result, row.error or None, checkpoint, row.started_at, row.ended_at, legacy)
+    return StepRecord(row.name, row.state, bool(row.manual), row.epoch, *details)

@@ -13,9 +13,6 @@ from _thread import allocate_lock
 from collections.abc import Callable
 from contextlib import suppress
 
-import structlog
-
-log = structlog.get_logger("rmctl.task")
 SWITCH_SECONDS = 0.0005
 """The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
 GC_THRESHOLDS = (50_000, 2, 10)
@@ -50,12 +47,14 @@ class Threads:
         return FifoEvent()
 
     def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:
+        import structlog  # runners use only the clock, and this import would be a third of their start time
+
         def run() -> None:
             while True:
                 try:
                     return target()
                 except BaseException:  # including SystemExit, since the task must keep running
-                    log.exception("task failed", task=name)
+                    structlog.get_logger("rmctl.task").exception("task failed", task=name)
                     time.sleep(RESTART_DELAY_SECONDS)
 
         thread = threading.Thread(target=run, name=name, daemon=True)

@@ -64,7 +64,10 @@ class RunRecord:
 
 @dataclass(frozen=True)
 class StepRecord:
-    """A step in a run. A `manual` step is never retried automatically. A `started` step may or may not have run."""
+    """A step in a run. A `manual` step is never retried automatically. A `started` step may or may not have run.
+
+    Release 0.2.0 did not mark nested steps, so a `legacy` step may be nested although its result does not say so.
+    """
 
     name: str
     state: Literal["started", "done", "failed"]
@@ -75,6 +78,7 @@ class StepRecord:
     checkpoint: bool = False
     started_at: float = field(default=0.0, compare=False)
     ended_at: float | None = field(default=None, compare=False)
+    legacy: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,8 @@ BODY = """
             ctx.step(name, lambda: fail(error))
         except clause:
             ctx.step(f"after {name}", lambda: note(f"handled {name}"), manual=name == "a")
-    first = ctx.checkpoint("first")
+    ctx.step("outer", lambda: ctx.step("inner", lambda: note("inner")))
+    first = ctx.step("ask", lambda: (ctx.step("prepare", lambda: note("prepared")), ctx.checkpoint("first"))[1])
     second = ctx.checkpoint("second")
     ctx.step("deploy", lambda: note(f"{plan['envs']} {plan['$set']} {first} {second}"))
 """
@@ -31,8 +32,7 @@ def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet,
     migrations = subprocess.check_output(["git", "archive", PREVIOUS.commit, "migrations"], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=migrations, check=True)
     project = tmp_path / "project"
-    site = WorkflowSite(current, project, engine)
-    current.environment["PYTHONPATH"] = str(ROOT)
+    site = WorkflowSite([current], project, engine)
     previous.cwd = project
     previous.environment["XDG_CONFIG_HOME"] = current.environment["XDG_CONFIG_HOME"]
     released = previous.server(*site.flags)
@@ -45,4 +45,4 @@ def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet,
     current.server(*site.flags)
     assert site.resume("deploy", "--value", "1")["waitsFor"] == "second"
     assert site.resume("deploy", "--value", "2")["state"] == "succeeded"
-    assert site.log("deploy") == ["handled a", "handled b", "['staging', 'prod'] {'a': None} 1 2"]
+    assert site.log("deploy") == ["handled a", "handled b", "inner", "prepared", "['staging', 'prod'] {'a': None} 1 2"]

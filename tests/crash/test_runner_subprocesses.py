@@ -12,7 +12,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.architecture.tree import ROOT
 from tests.support import postgres
 from tests.support.cli_runs import CliResult
 from tests.support.definition_host import has_exited
@@ -98,7 +97,7 @@ class Site:
     def __init__(self, fleet: Fleet, engine: str = "store") -> None:
         self.fleet = fleet
         fleet.cwd = fleet.directory
-        fleet.environment |= {"XDG_CONFIG_HOME": str(fleet.directory / "config"), "PYTHONPATH": str(ROOT)}
+        fleet.environment |= {"XDG_CONFIG_HOME": str(fleet.directory / "config")}
         for name, text in {
             ".rm/resource-managers/task.resource_manager.py": KIND,
             ".rm/workflows/make.workflow.py": WORKFLOW,

@@ -73,7 +73,6 @@ def fleet() -> Iterator[Fleet]:
         instance = Fleet(directory)
         instance.cwd = directory
         instance.environment |= {
-            "PYTHONPATH": str(ROOT),
             "XDG_CONFIG_HOME": str(directory / "config"),
             "FORGE_TOKEN": SENTINEL,
             "PIN": "ef",

@@ -19,7 +19,6 @@ import uvicorn
 from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 from rmctl.controllers.providers.github import GitHub, NotAuthorised, RateLimited, connected
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
-from tests.architecture.tree import ROOT
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet
 from tests.support.git_site import Site
@@ -248,7 +247,6 @@ def fleet(serving: ForgeServer) -> Iterator[Fleet]:
         instance = Fleet(directory)
         instance.cwd = directory
         instance.environment |= {
-            "PYTHONPATH": str(ROOT),
             "XDG_CONFIG_HOME": str(directory / "config"),
             "GITHUB_API_URL": serving.url,
             "GITHUB_TOKEN": "sentinel-credential",

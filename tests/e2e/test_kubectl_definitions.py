@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from tests.architecture.tree import ROOT
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet
 
@@ -90,7 +89,7 @@ def fleet() -> Iterator[Fleet]:
         (directory / "server.toml").write_text("[definitions]\nloadSeconds = 120\n")
         started = Fleet(directory)
         started.cwd = directory
-        started.environment |= {"PYTHONPATH": str(ROOT), "XDG_CONFIG_HOME": str(directory / "config")}
+        started.environment |= {"XDG_CONFIG_HOME": str(directory / "config")}
         started.server("--http", "https://127.0.0.1:0", "--config", str(directory / "server.toml"))
         yield started
         started.end()

@@ -11,6 +11,7 @@ import pytest
 
 from rmctl.api.http.operations.workflow_runs import fork_run as fork
 from rmctl.api.http.problems import Problem
+from rmctl.controllers.definitions.workflows.scheduler import MAX_DEATHS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRecord, RunRequest
 from rmctl.resources.resource import Resource
@@ -248,12 +249,27 @@ def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
     monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MAX_DEATHS", 2)
     put(harness, STEPS.format(body="os._exit(3)"))
     run_id = request_run(harness)
-    for _ in range(3):
+    for _ in range(4):  # the first execution finishes a step
         harness.host.engine.run(run_id)
-    assert (run(harness, run_id).state, run(harness, run_id).error) == (
-        "interrupted",
-        "the workflow process died 2 times",
-    )
+    error = "the workflow process died or was stopped 2 times without finishing a step"
+    assert (run(harness, run_id).state, run(harness, run_id).error) == ("interrupted", error)
+
+
+@pytest.mark.req("T43", "T45")
+def test_each_attempt_of_a_run_that_keeps_crashing_its_server_is_marked_as_interrupted(harness: HostHarness) -> None:
+    """Each dead server leaves only a started execution behind."""
+    put(harness, STEPS.format(body="None"))
+    run_id, engine = request_run(harness), harness.host.engine._engine.name
+
+    def crash(tx: Any) -> RunRecord:
+        return [workflow_runs.begin(tx, run_id, engine) for _ in range(MAX_DEATHS)][-1]
+
+    harness.store.write(lambda tx: workflow_steps.record_state(tx, crash(tx), "a", "done", None))
+    for _ in range(2):
+        harness.store.write(crash)
+        harness.host.engine.run(run_id)
+        assert (run(harness, run_id).state, seen(harness)) == ("interrupted", [])
+        run_id = request_another_run(harness)
 
 
 @pytest.mark.req("T43", "T45")

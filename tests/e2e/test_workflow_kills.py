@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import ROOT
 from tests.e2e.test_workflow_engine import HEAD, SLOW, seen_in
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
@@ -47,7 +46,7 @@ def fleet(request: pytest.FixtureRequest) -> Iterator[Fleet]:
         )
         started = Fleet(directory)
         started.cwd = directory
-        started.environment |= {"XDG_CONFIG_HOME": str(directory / "config"), "PYTHONPATH": str(ROOT)}
+        started.environment |= {"XDG_CONFIG_HOME": str(directory / "config")}
         yield started
         started.end()
 

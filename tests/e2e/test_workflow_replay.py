@@ -1,4 +1,4 @@
-"""Under a real server, on both engines, a resumed run continues as if it had never stopped."""
+"""Under real servers, on both engines and both stores, a resumed run continues as if it had never stopped."""
 
 from __future__ import annotations
 
@@ -6,19 +6,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.architecture.tree import ROOT
-from tests.support.fleet import a_fleet
-from tests.support.workflow_site import WorkflowSite
+from tests.support.workflow_site import WorkflowSite, a_site
 
 pytestmark = pytest.mark.req("T45")
 
 
-@pytest.fixture(scope="module", params=["store", pytest.param("dbos", marks=pytest.mark.night)])
+@pytest.fixture(
+    scope="module", params=["store", *(pytest.param(name, marks=pytest.mark.night) for name in ("dbos", "postgres"))]
+)
 def site(request: pytest.FixtureRequest) -> Iterator[WorkflowSite]:
-    with a_fleet() as fleet:
-        site = WorkflowSite(fleet, fleet.directory, request.param)
-        fleet.environment["PYTHONPATH"] = str(ROOT)
-        fleet.server(*site.flags)
+    with a_site(request.param) as site:
         yield site
 
 
@@ -55,7 +52,7 @@ def test_a_run_stops_at_a_renamed_step_and_continues_once_the_code_is_restored(s
     run = site.resume("bill")
     assert (run["state"], site.log("bill")) == ("waiting", ["charged"])
     assert 'stopped before "charge-card": the workflow skipped its recorded step "charge"' in run["error"]
-    assert 'stopped before "charge-card"' in site.fleet.rmctl("why", "task/bill").out
+    assert 'stopped before "charge-card"' in site.fleets[0].rmctl("why", "task/bill").out
     site.write("bill", body)
     assert (site.resume("bill")["state"], site.log("bill")) == ("succeeded", ["charged", "shipped"])
 
@@ -81,7 +78,27 @@ def test_a_checkpoint_lets_concurrent_steps_finish(site: WorkflowSite) -> None:
     assert (site.resume("fan")["state"], site.log("fan")) == ("succeeded", ["begin a", "begin b", "end a", "end b"])
 
 
+def test_a_checkpoint_inside_a_step_does_not_count_as_skipped(site: WorkflowSite) -> None:
+    site.start(
+        "nest",
+        """
+    answer = ctx.step("outer", lambda: ctx.checkpoint("inner"))
+    ctx.checkpoint("approval")
+    ctx.step("ship", lambda: note(answer))
+""",
+    )
+    assert site.resume("nest", "--value", "7")["waitsFor"] == "approval"
+    assert (site.resume("nest")["state"], site.log("nest")) == ("succeeded", ["7"])
+
+
+@pytest.mark.night
+def test_a_run_can_be_resumed_any_number_of_times(site: WorkflowSite) -> None:
+    site.start("gates", '    for number in range(22):\n        ctx.checkpoint(f"gate-{number}")\n')
+    runs = [site.resume("gates") for _ in range(22)]
+    assert [(run["state"], run["attempt"]) for run in runs] == [*[("waiting", 1)] * 21, ("succeeded", 1)]
+
+
 def test_a_result_with_a_masked_secret_causes_a_warning(site: WorkflowSite) -> None:
     site.start("login", '    note(ctx.step("token", lambda: os.environ["TOKEN"]))\n')
     assert (site.settled("login")["state"], site.log("login")) == ("succeeded", ["hunter2-hunter2"])
-    assert 'a replay of step "token" will lack a secret' in site.fleet.rmctl("describe", "task/login").out
+    assert 'a replay of step "token" will lack a secret' in site.rmctl("describe", "task/login")

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import ROOT
 from tests.support.fleet import COMMAND, Fleet
 from tests.support.waiting import until
 
@@ -22,7 +21,7 @@ def fleet() -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         started = Fleet(Path(name))
         started.cwd = Path(name)
-        started.environment |= {"PYTHONPATH": str(ROOT), "XDG_CONFIG_HOME": str(Path(name) / "config")}
+        started.environment |= {"XDG_CONFIG_HOME": str(Path(name) / "config")}
         yield started
         started.end()
 

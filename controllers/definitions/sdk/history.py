@@ -22,7 +22,7 @@ class History:
         self.waived = frozenset(recorded.get("waive", ()))
         self.waiver: str | None = recorded.get("by")
         self._unfinished = frozenset(recorded.get("begun", ()))
-        self._retried = frozenset(recorded.get("retry", ()))
+        self._free = frozenset(recorded.get("free", ()))
         self._threads = frozenset(threading.enumerate())
         self._progress = threading.Condition()
         self._waiting: dict[str, asyncio.Future[bool]] = {}
@@ -35,7 +35,7 @@ class History:
             recorded = name in self.ahead and name not in self._unfinished
             self.ahead.pop(name, None)
             self._progress.notify_all()
-            if recorded or name in self._retried:
+            if recorded or name in self._free:
                 return True
             while self.ahead and frozenset(threading.enumerate()) - self._threads:
                 if not self._progress.wait(STALL_SECONDS):
@@ -46,7 +46,7 @@ class History:
         """Like `reach`. A recorded step also waits for those that finished before it."""
         if name in self._unfinished:
             self.ahead.pop(name, None)
-        if name not in self.ahead and (not self.ahead or name in self._retried):
+        if name not in self.ahead and (not self.ahead or name in self._free):
             return True
         turn: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting[name] = turn

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -35,7 +36,7 @@ from rmctl.resources.validation import Invalid, parse
 DEADLINE_SECONDS = 3600.0
 MAX_STEP_NAME_LENGTH = 512
 DRAIN_POLL_SECONDS = 0.02
-_inside_step = ContextVar("inside_step", default=False)
+_enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
 
 
 @dataclass(frozen=True)
@@ -114,42 +115,51 @@ class StepExecutor:
         """The execution's outcome once it cannot continue, even if the workflow catches the exception."""
         self._ask = ask
         self._history = history
-        self._running: set[str] = set()
+        self._running: dict[str, list[threading.Thread]] = {}
+        """For each running step of the workflow's own thread, the threads that existed before it."""
+        self._thread = threading.current_thread()
 
     @property
     def is_draining(self) -> bool:
         return self.suspension is not None and bool(self._running) and not self.cancellation.is_set()
 
     def run(self, begin: Document, call: Any) -> Any:
-        name = begin["name"]
-        response = self._begin(begin, in_order=_inside_step.get() or self._history.reach(name))
+        name, parents = begin["name"], _enclosing_steps.get() or self._steps_that_started_this_thread()
+        response = self._begin(begin, parents, in_order=bool(parents) or self._history.reach(name))
         if response["next"] != "run":
-            return self._read_record(name, response)
-        with self._executing(name) as attempt:
+            return self._read_record(name, parents, response)
+        with self._executing(name, parents) as attempt:
             attempt.finish(run_steps(_calling(call), self._ask))
         return _unwrap(attempt.outcome.value)
 
     async def run_async(self, begin: Document, call: Any) -> Any:
-        name, nested = begin["name"], _inside_step.get()
-        response = self._begin(begin, in_order=nested or await self._history.reach_async(name))
+        name, parents = begin["name"], _enclosing_steps.get()
+        response = self._begin(begin, parents, in_order=bool(parents) or await self._history.reach_async(name))
         if response["next"] == "run":
-            with self._executing(name) as attempt:
+            with self._executing(name, parents) as attempt:
                 attempt.finish(await run_steps_async(_calling(call), self._ask))
-            if not nested:
+            if not parents:
                 await self._history.deliver(name)
             return _unwrap(attempt.outcome.value)
         if response["next"] == "waits":
             for _ in range(SETTLE_ITERATIONS):  # lets the steps that were gathered with this one start
                 await asyncio.sleep(0)
         try:
-            return self._read_record(name, response)
-        finally:
-            if not nested:
-                await self.drain()
+            return self._read_record(name, parents, response)
+        except EndReconcile:
+            for parent in parents:  # these cannot finish any more
+                self._running.pop(parent, None)
+            await self.drain()
+            raise
 
-    def _begin(self, begin: Document, *, in_order: bool) -> Document:
+    def _steps_that_started_this_thread(self) -> tuple[str, ...]:
+        """A thread does not inherit context variables from the step that starts it."""
+        thread = threading.current_thread()
+        return tuple(name for name, older in self._running.copy().items() if older and thread not in older)
+
+    def _begin(self, begin: Document, parents: tuple[str, ...], *, in_order: bool) -> Document:
         """Ask the server what to do about a step, unless the run must start no more work."""
-        if self.suspension is not None and not _inside_step.get():
+        if self.suspension is not None and not (parents and parents[-1] in self._running):
             return {"next": "waits"}
         if not in_order and self._history.ahead:
             if skipped := next((name for name in self._history.ahead if name not in self._history.waived), None):
@@ -162,31 +172,31 @@ class StepExecutor:
                 return {"next": "waits"}
             self._ask({"step": "checkpoint", "name": self._history.waiver})  # renews the approval
             self._history.ahead.clear()
-        return self._ask(begin)
+        return self._ask({**begin, "nested": True} if parents else begin)
 
     @contextmanager
-    def _executing(self, name: str) -> Iterator[_Attempt]:
+    def _executing(self, name: str, parents: tuple[str, ...]) -> Iterator[_Attempt]:
         """Record the result that the block passes to `finish`, or the exception that it raises."""
         attempt, end = _Attempt(), {"step": "end", "name": name}
-        nested, token = _inside_step.get(), _inside_step.set(True)
-        self._running.add(name)
+        token = _enclosing_steps.set((*parents, name))
+        self._running[name] = threading.enumerate() if threading.current_thread() is self._thread else []
         try:
             try:
                 yield attempt
             except Exception as error:
                 self.cancellation.check()  # an interrupted step must not be recorded as failed
                 attempt.outcome, end["error"] = outcomes.of_error(error), describe(error)
-            stored = {NESTED: attempt.outcome.stored} if nested else attempt.outcome.stored
+            stored = {NESTED: attempt.outcome.stored} if parents else attempt.outcome.stored
             lost = attempt.outcome.lost
             if (received := self._ask({**end, "result": stored}).get("sum")) and received != fingerprint(stored):
                 lost.append("a secret, which is masked in storage")
             if lost:
                 self._ask({"step": "warn", "name": name, "lost": bounded(", ".join(dict.fromkeys(lost)))})
         finally:
-            self._running.discard(name)
-            _inside_step.reset(token)
+            self._running.pop(name, None)
+            _enclosing_steps.reset(token)
 
-    def _read_record(self, name: str, response: Document) -> Any:
+    def _read_record(self, name: str, parents: tuple[str, ...], response: Document) -> Any:
         stored: Any = response.get("result")
         if response["next"] == "failed" and stored is None:
             raise outcomes.from_description(name, response["error"])
@@ -197,7 +207,7 @@ class StepExecutor:
                 self.suspension = {"interrupted": f'cannot restore the outcome of step "{name}": {describe(error)}'}
             else:
                 return _unwrap(value)
-        self.suspension = self.suspension or {"waits": name}
+        self.suspension = self.suspension or ({"waits": name, "nested": True} if parents else {"waits": name})
         raise EndReconcile(0.0, f"waiting for {name}")
 
     async def drain(self) -> None:

@@ -362,7 +362,7 @@ class Execution:
     def _report_step(self, name: str, result: Document | None) -> None:
         state = "started" if result is None else "failed" if "error" in result else "done"
         error: Any = None if result is None else result.get("error")
-        marker = {NESTED: None} if result is not None and is_nested(result.get("result")) else None
+        marker = {NESTED: None} if result is not None and is_nested(result.get("result")) else {}
         self._send({"run": self.id, "note": {"name": name, "state": state, "error": error, "result": marker}})
 
 

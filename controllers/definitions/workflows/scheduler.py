@@ -11,7 +11,7 @@ import structlog
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
-from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, WorkflowEngine
+from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, WorkflowEngine, record_wait
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import Completion, RunRecord
@@ -24,7 +24,7 @@ from rmctl.store.workflow_steps import Superseded
 
 log = structlog.get_logger("rmctl.workflow")
 MAX_DEATHS = 20
-"""The number of consecutive process deaths, on one server, after which a run is marked as interrupted."""
+"""The number of consecutive executions that may end without finishing a step before a run is marked as interrupted."""
 WORKERS = 2
 
 
@@ -54,7 +54,6 @@ class RunScheduler:
         self._due: deque[str] = deque()
         self._running: set[str] = set()
         self._requeue: set[str] = set()
-        self._deaths: dict[str, int] = {}
         self._signals = [environment.signal() for _ in range(workers)]
         self._tasks: list[Task] = []
         self._stopping = False
@@ -115,7 +114,6 @@ class RunScheduler:
         try:
             run = self._claim(run_id)
             if run is None:
-                self._deaths.pop(run_id, None)
                 return
             outcome = self._execute(run)
             log.info("workflow", run=run_id, workflow=run.workflow, epoch=run.epoch, outcome=outcome)
@@ -147,9 +145,11 @@ class RunScheduler:
         self._writer.write(partial(workflow_runs.record_obstacle, run_id=run_id, why=reason))
 
     def _execute(self, run: RunRecord) -> str:
-        deaths = self._deaths.pop(run.run_id, 0)
+        with self._store.read() as tx:
+            deaths = run.epoch - 1 - workflow_steps.last_progress_epoch(tx, run)
         if deaths >= MAX_DEATHS:
-            return self._complete(run, "interrupted", error=f"the workflow process died {MAX_DEATHS} times")
+            error = f"the workflow process died or was stopped {MAX_DEATHS} times without finishing a step"
+            return self._complete(run, "interrupted", error=error)
         path = self._directories.find_files(run.owner.project).files.get(run.workflow)
         if path is None:
             return self._complete(run, "interrupted", error=f"the file for workflow {run.workflow} was removed")
@@ -165,14 +165,13 @@ class RunScheduler:
             if self._stopping:
                 return "left"
             log.warning("workflow process died", run=run.run_id, how=str(died))
-            self._deaths[run.run_id] = deaths + 1
             self._requeue.add(run.run_id)
             return "retried"
 
     def _record_result(self, run: RunRecord, outcome: Document) -> str:
         match outcome:
-            case {"waits": str() as name}:
-                self._writer.write(partial(workflow_steps.checkpoint, run=run, name=name, why=outcome.get("why")))
+            case {"waits": str()}:
+                self._writer.write(partial(record_wait, run=run, outcome=outcome))
                 return "waits"
             case {"interrupted": str() as error}:
                 return self._complete(run, "interrupted", error=error)

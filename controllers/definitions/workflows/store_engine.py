@@ -104,7 +104,7 @@ def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Documen
         case {"step": "warn", "name": str() as name, "lost": str() as lost}:
             workflow_steps.warn(tx, run, name, lost)
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
-            return _next_action(workflow_steps.begin(tx, run, name, manual=manual))
+            return _next_action(workflow_steps.begin(tx, run, name, manual=manual, nested="nested" in message))
         case {"step": "checkpoint", "name": str() as name}:
             return _next_action(workflow_steps.find_answer(tx, run, name))
         case {"step": "end", "name": str() as name, "error": str() as error}:
@@ -114,6 +114,11 @@ def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Documen
         case _:
             raise MalformedMessage("an invalid request")
     return {"next": "ok"}
+
+
+def record_wait(tx: Tx, *, run: RunRecord, outcome: Document) -> None:
+    """Make a run wait, given its execution's `waits` outcome. Raises Superseded."""
+    workflow_steps.checkpoint(tx, run, outcome["waits"], outcome.get("why"), nested="nested" in outcome)
 
 
 def _next_action(step: StepRecord | workflow_steps.Next) -> Document:

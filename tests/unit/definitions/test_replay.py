@@ -21,7 +21,7 @@ from urllib.error import HTTPError, URLError
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field, ValidationError
 
@@ -30,7 +30,7 @@ from rmctl.api.http.operations.workflow_runs import control_run
 from rmctl.controllers.definitions.sdk import history, outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.workflows import execute
-from rmctl.controllers.definitions.workflows.store_engine import handle_step_request
+from rmctl.controllers.definitions.workflows.store_engine import handle_step_request, record_wait
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
@@ -72,7 +72,7 @@ class Runs:
         message = {"input": {}, "history": ask({"step": "history"})}
         outcome = execute(workflow("build")(code), message, ask, self.clock, cancellation, set_cancel=cancels.append)
         if "waits" in outcome:
-            self.store.write(partial(workflow_steps.checkpoint, run=run, name=outcome["waits"]))
+            self.store.write(partial(record_wait, run=run, outcome=outcome))
         if "failed" in outcome:
             failure = Completion(run.uid, run.key, run.run_id, run.attempt, "failed", error=outcome["failed"])
             self.store.write(lambda tx: workflow_runs.complete(tx, failure))
@@ -347,6 +347,49 @@ def test_steps_in_threads_and_in_other_steps_do_not_count_as_skipped(runs: Runs)
     assert runs.execute(code) == {"result": [1, *"abcdef"]}
 
 
+def test_steps_in_the_threads_of_another_step_do_not_count_as_skipped(runs: Runs) -> None:
+    def fan_out(ctx):
+        with ThreadPoolExecutor(2) as pool:
+            return "".join(pool.map(lambda name: ctx.step(name, lambda: name), "abc"))
+
+    def code(ctx, _input):
+        names = ctx.step("outer", partial(fan_out, ctx))
+        ctx.checkpoint("approval")
+        return ctx.step("last", lambda: names)
+
+    runs.execute(code)
+    runs.control()
+    assert runs.execute(code) == {"result": "abc"}
+
+
+def test_a_reported_outcome_of_a_nested_manual_step_does_not_count_as_skipped(runs: Runs) -> None:
+    def code(ctx, _input):
+        url = ctx.step("outer", lambda: ctx.step("push", list, manual=True))
+        return url, ctx.checkpoint("approval"), ctx.step("last", list)
+
+    assert runs.execute(code, after=2) == {"cancelled": True}
+    for name in ("push", "approval"):
+        assert runs.execute(code)["waits"] == name
+        runs.control(value=name)
+    assert runs.execute(code) == {"result": ("push", "approval", [])}
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_renamed_step_is_noticed_although_it_ran_during_another(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    async def code(name, ctx, _input):
+        charge = partial(slowly, 0, ValueError() if fails else None)
+        steps = ctx.step("long", partial(slowly, 200, None)), ctx.step(name, charge)
+        await asyncio.gather(*steps, return_exceptions=True)
+        await ctx.checkpoint("approval")
+
+    runs.execute(partial(code, "charge"))
+    runs.control()
+    monkeypatch.setattr(history, "STALL_SECONDS", 0.01)
+    assert runs.execute(partial(code, "charge-card"))["waits"] == SKIPPED
+
+
 async def slowly(iterations: int, value: Any) -> Any:
     for _ in range(iterations):
         await asyncio.sleep(0)
@@ -388,14 +431,19 @@ def test_a_step_that_timed_out_does_not_run_again_in_a_replay(runs: Runs) -> Non
     assert (runs.execute(code), calls) == ({"result": None}, ["slow", "fallback"])
 
 
-def test_a_checkpoint_in_a_task_group_lets_running_steps_finish(runs: Runs) -> None:
-    async def code(ctx, _input):
+@pytest.mark.parametrize("nested", ["nothing", "checkpoint", "group"])
+def test_a_checkpoint_in_a_task_group_lets_running_steps_finish(runs: Runs, nested: str) -> None:
+    async def publish(ctx):
+        approve = partial(ctx.checkpoint, "approval")
         async with asyncio.TaskGroup() as group:
-            group.create_task(ctx.checkpoint("approval"))
+            group.create_task(ctx.step("ask", approve) if nested == "checkpoint" else approve())
             push = group.create_task(ctx.step("push", partial(slowly, 500, "pushed"), manual=True))
         return push.result()
 
-    assert runs.execute(code) == {"waits": "approval"}
+    async def code(ctx, _input):
+        return await (ctx.step("publish", partial(publish, ctx)) if nested == "group" else publish(ctx))
+
+    assert runs.execute(code)["waits"] == "approval"
     with runs.store.read() as tx:
         assert workflow_steps.find(tx, runs.id, "push").state == "done"
     runs.control()
@@ -410,10 +458,13 @@ DATA = st.recursive(
 )
 ERRORS = st.sampled_from([ConnectionResetError(104, "reset"), QuotaError(used=1), KeyError(80)])
 STEP = st.tuples(st.just("step"), DATA | ERRORS, st.sampled_from([0, 5, 90]), st.booleans())
+MANUAL = ("step", 1, 0, True)
 PROGRAMS = st.recursive(
     st.lists(STEP | st.just(("checkpoint",)), min_size=1, max_size=2),
     lambda inner: st.lists(
-        st.tuples(st.sampled_from(["branch", "loop", "concurrent"]), inner, inner) | STEP, min_size=1, max_size=2
+        st.tuples(st.sampled_from(["branch", "loop", "concurrent", "nest"]), inner, inner) | STEP,
+        min_size=1,
+        max_size=2,
     ),
     max_leaves=4,
 )
@@ -431,9 +482,7 @@ class Program:
         return repr(await self._block(ctx, self._nodes, "", {"z": 1, "y": 2}))
 
     def _run_sync(self, ctx: Any, params: Any) -> str:
-        with pytest.raises(StopIteration) as end:
-            self._run_async(ctx, params).send(None)
-        return end.value.value
+        return finish(partial(self._run_async, ctx, params))
 
     async def _block(self, ctx: Any, nodes: list[tuple], path: str, last: Any) -> Any:
         for number, node in enumerate(nodes):
@@ -455,6 +504,9 @@ class Program:
                 case ("loop", body, _):
                     for index, key in enumerate(list(last)[:2] if isinstance(last, dict) else [last]):
                         last = await self._block(ctx, body, f"{name}#{index}", key)
+                case ("nest", body, _):
+                    enter = partial(self._block, ctx, body, name, last)
+                    last = await self._result(ctx.step(name, enter if self._is_async else partial(finish, enter)))
                 case (_, left, right):
                     blocks = self._block(ctx, left, f"{name}a", last), self._block(ctx, right, f"{name}b", last)
                     with closing_all(blocks):
@@ -471,6 +523,13 @@ class Program:
         return raising(value) if isinstance(value, Exception) else value
 
 
+def finish(start: Callable[[], Any]) -> Any:
+    """Run a coroutine that never suspends."""
+    with pytest.raises(StopIteration) as end:
+        start().send(None)
+    return end.value.value
+
+
 @contextmanager
 def closing_all(coroutines: Any) -> Iterator[None]:
     try:
@@ -483,6 +542,8 @@ def closing_all(coroutines: Any) -> Iterator[None]:
 
 @pytest.mark.req("T45")
 @settings(max_examples=80)
+@example(nodes=[("nest", [("checkpoint",)], []), ("checkpoint",), MANUAL], is_async=False, interruptions=[])
+@example(nodes=[("nest", [MANUAL], []), ("checkpoint",), MANUAL], is_async=True, interruptions=[(2, "kill")])
 @given(
     nodes=PROGRAMS,
     is_async=st.booleans(),
@@ -501,7 +562,7 @@ def test_an_interrupted_run_performs_the_same_steps_as_an_uninterrupted_one(
         after, how = interruptions.pop() if interruptions else (-1, "")
         outcome = runs.execute(program.code, after=after, how=how)
         assert recorded.isdisjoint(name for name, _ in program.performed[before:])
-        assert outcome.keys() <= {"result", "waits", "cancelled"}
+        assert outcome.keys() <= {"result", "waits", "nested", "cancelled"}
         if "waits" in outcome:
             with runs.store.read() as tx:
                 step = workflow_steps.find(tx, runs.id, outcome["waits"])
