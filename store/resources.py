@@ -12,7 +12,7 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
-from rmctl.resources.resource import Spec, Status, Unchanged
+from rmctl.resources.resource import KEY_ANNOTATION, Spec, Status, Unchanged
 from rmctl.resources.values import changed
 from rmctl.store import changes, effects, events, queue, referrers
 from rmctl.store.db.statements import prepared
@@ -375,7 +375,8 @@ def drop_finalizers(tx: Tx, resource: AnyResource) -> None:
 
 
 def keys_of(tx: Tx, refs: Iterable[Ref]) -> dict[Ref, str]:
-    """Return the keys of the given resources, omitting those that no longer exist or whose key equals their name."""
+    """Return the keys of the given resources, omitting those deleted over a day ago or whose key is their name."""
     candidates = {ref for ref in refs if ref.name.startswith(KEY_PREFIX) and ref.kind not in BUILT_IN}
-    by_ref = {ref: find(tx, ref) for ref in candidates}
-    return {ref: resource.key for ref, resource in by_ref.items() if resource is not None and resource.key != ref.name}
+    by_ref = {ref: find(tx, ref) or generations.find_deleted(tx, ref) for ref in candidates}
+    keys = {ref: resource.annotations.get(KEY_ANNOTATION, ref.name) for ref, resource in by_ref.items() if resource}
+    return {ref: key for ref, key in keys.items() if key != ref.name}

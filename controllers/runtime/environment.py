@@ -47,14 +47,16 @@ class Threads:
         return FifoEvent()
 
     def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:
-        import structlog  # runners use only the clock, and this import would be a third of their start time
+        import structlog  # noqa: PLC0415  runners use only the clock, and start a third faster without it
+
+        log = structlog.get_logger("rmctl.task")
 
         def run() -> None:
             while True:
                 try:
                     return target()
                 except BaseException:  # including SystemExit, since the task must keep running
-                    structlog.get_logger("rmctl.task").exception("task failed", task=name)
+                    log.exception("task failed", task=name)
                     time.sleep(RESTART_DELAY_SECONDS)
 
         thread = threading.Thread(target=run, name=name, daemon=True)

@@ -18,7 +18,7 @@ from rmctl.store.errors import Corrupt
 def cancel_runs(tx: Tx, resource: Resource[Any, Any]) -> None:
     for run in workflow_runs.list_of(tx, resource.uid):
         if run.state in ACTIVE:
-            workflow_runs.cancel(tx, run, f"{resource.ref} is being deleted")
+            workflow_runs.cancel(tx, run, f"{resource.ref.kind}/{resource.key} is being deleted")
 
 
 def remove(tx: Tx, resource: Resource[Any, Any]) -> None:

@@ -275,6 +275,7 @@ def test_a_free_form_key_gets_a_generated_name_that_the_cli_hides(fleet: Fleet) 
     assert effect["owner"]["resourceKey"] == "acme/site#12"
     deleted = fleet.rmctl("delete", "note/acme/site#12", "--timeout", "300s")
     assert (deleted.code, deleted.out) == (0, "note/acme/site#12 deleted\n")
+    assert shown["metadata"]["name"] not in fleet.rmctl("events").out
 
 
 def test_a_key_with_control_characters_is_rejected(fleet: Fleet) -> None:

@@ -14,13 +14,16 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.api.http.explain.why import build_report
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner.dev_session import serve
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kind import Unresolved
 from rmctl.resources.names import Ref
 from tests.support.definition_host import HostHarness, a_host_harness
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -97,6 +100,31 @@ def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(dir
         assert bench.reconciled == [("acme", "a")]
         with pytest.raises(DevSessionRejected, match=f'gadget in project "default" is defined by {harness.files}'):
             harness.host.attach_dev_session(Ref("gadget", "", "default"), bench.file, bench.socket)
+
+
+def test_a_paused_terminal_does_not_block_validation_and_why_names_it(directory: Path) -> None:
+    with a_host_harness(directory) as harness, socket.socket(socket.AF_UNIX) as paused:
+        paused.bind(str(directory / "paused.sock"))
+        paused.listen()
+        file, ref = harness.put("gadget"), harness.create("gadget", "g")
+        harness.host.attach_dev_session(ref, file, directory / "paused.sock")
+        assert "schemas" in harness.host.definitions.query(ref, harness.host.definitions.find(ref), {"do": "schema"})
+        with pytest.raises(Unresolved) as unresolved:
+            harness.host.definitions.propose(ref, {"size": 2})
+        unresolved.value.resolve()
+        assert harness.host.definitions.propose(ref, {"size": 2}) == {"pid": 0, "size": 0}
+        harness.host.reconciler.start()
+        until(lambda: harness.events(ref))
+        with harness.store.read() as tx:
+            assert f"sent to the --dev terminal (pid {os.getpid()})" in str(build_report(tx, harness.get(ref)).sections)
+
+
+def test_a_terminal_validates_specs_if_only_it_can_load_the_file(directory: Path) -> None:
+    with a_host_harness(directory) as harness:
+        ref, file = Ref("gadget", "", "default"), harness.put("gadget", head='assert "pytest" in sys.modules')
+        with a_bench(directory, file) as bench:
+            harness.host.attach_dev_session(ref, file, bench.socket)
+            assert harness.host.shapes.find_shape(ref).digest
 
 
 @pytest.mark.req("T54")

@@ -113,9 +113,8 @@ def fork_run(tx: Tx, run: RunRecord, display_id: str) -> RunRecord:
     """Start a new run that reuses the completed steps."""
     owner = resources.by_uid(tx, run.uid)
     if owner is None or owner.deletion_timestamp is not None:
-        raise Problem(
-            409, "Conflict", f'run "{display_id}": its resource {run.owner} has been deleted or is being deleted'
-        )
+        name = f"{run.owner.kind}/{resources.keys_of(tx, [run.owner]).get(run.owner, run.owner.name)}"
+        raise Problem(409, "Conflict", f'run "{display_id}": its resource {name} has been deleted or is being deleted')
     newest = workflow_runs.find(tx, run.uid, run.key)
     if run.state in ACTIVE or newest is None or newest.state in ACTIVE:
         raise Problem(409, "Conflict", f'run "{display_id}": another attempt is active', hint="rmctl runs cancel RUN")

@@ -21,7 +21,7 @@ from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.definitions")
 CHECK_SECONDS = 1.0
-Stamp = tuple[int, int, int]
+Stamp = tuple[int, ...]
 Watched = dict[Ref, dict[Path, Stamp | None]]
 
 
@@ -61,6 +61,16 @@ class FileWatch:
             self._writer.write(partial(_enqueue, kinds=changed_kinds, users=users))
 
 
+def baseline(stamps: Mapping[str, Stamp | None]) -> dict[Path, Stamp | None]:
+    """Complete the stamps that a runner took before a reconcile with the change times after it.
+
+    The change time reveals a write that preserves the modification time. It is read late so that a reconcile that
+    always calls chmod on its file does not trigger itself.
+    """
+    before = {Path(path): stamp for path, stamp in stamps.items()}
+    return {path: now if now and now[:-1] == before[path] else before[path] for path, now in _stamps(before).items()}
+
+
 def _definition_stamps(paths: frozenset[Path]) -> dict[Path, object]:
     """Return a stamp for each definition file. The stamp changes whenever the file or a sibling module does."""
     modules = {directory: _stamps(find_modules(directory)) for directory in {path.parent for path in paths}}
@@ -76,7 +86,7 @@ def _stamp(path: Path) -> Stamp | None:
         status = path.stat()
     except OSError:
         return None
-    return status.st_mtime_ns, status.st_size, status.st_ino
+    return status.st_mtime_ns, status.st_size, status.st_ino, status.st_ctime_ns
 
 
 def _enqueue(tx: Tx, kinds: frozenset[str], users: list[Ref]) -> None:

@@ -98,11 +98,16 @@ class Definitions:
                 self._cache.popitem(last=False)
 
     def query(self, ref: Ref, file: DefinitionFile, request: Document) -> Document:
-        """Send a request to a runner that has loaded the file, and return its response. Raises Undefined."""
+        """Send a request to a runner that has loaded the file, and return its response. Raises Undefined.
+
+        A development session may be paused in a debugger, so it is used only if the server cannot load the file.
+        """
         try:
-            runner = self._pool.acquire(file.path, file.digest, ref.project)
+            runner = self._pool.acquire(file.path, file.digest)
         except InvalidDefinition as error:
-            raise Undefined(ref, str(error)) from error
+            if (terminal := self._pool.dev_sessions.connect(ref.project, file.path)) is None:
+                raise Undefined(ref, str(error)) from error
+            runner = terminal
         try:
             runner.channel.send(request)
             response = runner.channel.receive(self._pool.limits.load_seconds)

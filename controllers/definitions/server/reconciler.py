@@ -11,7 +11,9 @@ from typing import Any, NamedTuple, Protocol
 import structlog
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
+from rmctl.controllers.definitions.files.watching import Watched, baseline
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
+from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.controllers.definitions.server.decision import (
     ReconcileResponse,
     decision_of,
@@ -30,8 +32,9 @@ from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
-from rmctl.store import effects, queue, resources, workflow_runs
+from rmctl.store import effects, events, queue, resources, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost
@@ -113,7 +116,7 @@ class DefinitionReconciler:
         self._lease = lease
         self._has_workflow = has_workflow
         self._stopping = False
-        self.watched: dict[Ref, dict[Path, tuple[int, int, int] | None]] = {}
+        self.watched: Watched = {}
         """The files that each resource watches, with their stamps from before its last reconcile."""
         self._workers: WorkerPool[QueueClaim] = WorkerPool(
             store,
@@ -185,6 +188,9 @@ class DefinitionReconciler:
             reason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
             return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS), False
         fields["digest"], fields["runner"] = source.digest[:12], runner.pid
+        if isinstance(runner, DevRunner):
+            message = f"sent to the --dev terminal (pid {runner.pid}), which runs one reconcile at a time"
+            self._store.write(lambda tx: events.add(tx, resource.ref, resource.uid, Event("DevSession", message)))
         lease = runner.deadline + self._lease
         broker = EffectBroker(self._store, self._environment, claim, resource, lease, self._has_workflow)
         response = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
@@ -269,7 +275,7 @@ class DefinitionReconciler:
     def _watch_files(self, ref: Ref, response: ReconcileResponse) -> None:
         self.watched.pop(ref, None)
         if response.files:
-            self.watched[ref] = {Path(path): stamp for path, stamp in response.files.items()}
+            self.watched[ref] = baseline(response.files)
 
 
 def _describe_disconnect(runner: Runner, error: ConnectionClosed) -> str:

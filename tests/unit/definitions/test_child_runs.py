@@ -10,13 +10,14 @@ import pytest
 
 from rmctl import Spec, resource_manager, workflow
 from rmctl.api.http.explain.why import build_report
-from rmctl.api.http.operations.workflow_runs import control_run, fork_run
+from rmctl.api.http.operations.workflow_runs import control_run, fork_run, run_document
 from rmctl.api.http.problems import Problem
 from rmctl.cli.diagnosis import Finding, database
 from rmctl.controllers.definitions.sdk.context import Cancellation
 from rmctl.controllers.definitions.sdk.workflows import execute
 from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import Completion, RunRecord
+from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.store import diagnosis, pauses, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import removal
@@ -360,6 +361,21 @@ def test_unknown_workflow_fails_the_reconcile_and_records_no_run() -> None:
         trial.run()
         assert 'NoWorkflow: workflow build not found in project "default"' in trial.events("s")[0]
         assert len(trial.runs("s")) == 1
+
+
+def test_a_run_names_its_deleted_resource_by_key() -> None:
+    with a_site() as trial:
+        ref, annotations = Ref("site", "x-0123456789abcdef", "default"), {KEY_ANNOTATION: "acme/site#12"}
+        trial._store.write(lambda tx: resources.create(tx, ref, {}, annotations=annotations))
+        trial.run()
+        (run,) = trial.runs(ref.name)
+        trial.delete(ref.name)
+        with trial._store.read() as tx:
+            document = run_document(tx, workflow_runs.by_id(tx, run.run_id))
+        assert (trial.get(ref.name), document["owner"]["resourceKey"]) == (None, "acme/site#12")
+        assert document["error"] == "cancelled: site/acme/site#12 is being deleted"
+        with pytest.raises(Problem, match="its resource site/acme/site#12 has been deleted"):
+            trial._store.write(lambda tx: fork_run(tx, run, run.run_id))
 
 
 @pytest.mark.req("T46")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ import pytest
 
 from rmctl import Spec, resource_manager
 from rmctl.controllers.definitions.files.discovery import SearchPath
-from rmctl.controllers.definitions.files.watching import FileWatch
+from rmctl.controllers.definitions.files.watching import FileWatch, baseline
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
@@ -93,6 +94,14 @@ def test_invalid_event_source_is_rejected(sources: dict[str, Any], why: str) -> 
         resource_manager("clock", spec=ClockSpec, **sources)
 
 
+def rewrite_keeping_size_and_mtime(path: Path) -> None:
+    """Like `cp -p`. Repeats until the kernel's coarse clock has moved."""
+    before = path.stat()
+    while path.stat().st_ctime_ns == before.st_ctime_ns:
+        path.write_text(path.read_text().upper())
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
 @pytest.mark.req("T53")
 def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path) -> None:
     clock = FakeClock()
@@ -100,7 +109,9 @@ def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path
     used, ref = tmp_path / "used", Ref("clock", "c", "default")
     used.write_text("one")
     status = used.stat()
-    watched: Any = {ref: {used: (status.st_mtime_ns, status.st_size, status.st_ino), tmp_path / "none": None}}
+    used.chmod(0o600)  # as a reconcile might do every time
+    stamps = {str(used): (status.st_mtime_ns, status.st_size, status.st_ino), str(tmp_path / "none"): None}
+    watched = {ref: baseline(stamps)}
     watch = FileWatch(store, clock, SearchPath(tmp_path / "definitions"), watched)
     store.write(lambda tx: resources.create(tx, ref, {}))
     store.write(lambda tx: queue.remove(tx, ref))
@@ -118,9 +129,12 @@ def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path
     (tmp_path / "none").touch()
     watch.check_files()
     assert enqueue_count() == 2
-    used.unlink()
+    rewrite_keeping_size_and_mtime(used)
     watch.check_files()
     assert enqueue_count() == 3
+    used.unlink()
+    watch.check_files()
+    assert enqueue_count() == 4
     store.close()
 
 
@@ -137,10 +151,12 @@ def test_new_sibling_module_enqueues_the_resources_of_the_kind(tmp_path: Path) -
     watch.check_files()
     with store.read() as tx:
         assert queue.list_all(tx) == ()
-    (directory / "shared.py").touch()
-    watch.check_files()
-    with store.read() as tx:
-        assert [row.name for row in queue.list_all(tx)] == [ref.name]
+    for change in (Path.touch, rewrite_keeping_size_and_mtime):
+        change(directory / "shared.py")
+        watch.check_files()
+        with store.read() as tx:
+            assert [row.name for row in queue.list_all(tx)] == [ref.name]
+        store.write(lambda tx: queue.remove(tx, ref))
     store.close()
 
 
