@@ -6,6 +6,7 @@ import inspect
 import json
 import queue as queues
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
+from unittest.mock import patch
 
 from rmctl.controllers.definitions.files.loading import load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
@@ -41,6 +43,7 @@ from rmctl.store.store import Store
 
 START = 1_800_000_000.0
 MAX_RECONCILES = 1000
+REPLAY_DELAY_SECONDS = 400 * 86_400 + 3661
 __all__ = ["Clock", "Invalid", "Seen", "Trial", "check_replay"]
 PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
 
@@ -240,9 +243,10 @@ def check_replay(
     first, first_calls = journal.execute(workflow, input or {}, clock)
     if "result" not in first:
         raise AssertionError(f"the run failed: {first.get('failed', first)}")
-    clock.advance(3600)
-    journal.is_replaying = True
-    second, second_calls = journal.execute(workflow, input or {}, clock)
+    clock.advance(REPLAY_DELAY_SECONDS)
+    journal.is_replaying, now = True, time.time
+    with patch("time.time", lambda: now() + REPLAY_DELAY_SECONDS):
+        second, second_calls = journal.execute(workflow, input or {}, clock)
     for name, arguments in second_calls.items():
         if name not in first_calls:
             journal.problems.append(f'only the replay has step "{name}"')
@@ -273,11 +277,13 @@ class _Journal:
         """Return the outcome, and the arguments of each step. A file is loaded again, as in a new process."""
         workflow = source if isinstance(source, Workflow) else load_workflow(Path(source))
         shared = inspect.getclosurevars(workflow.run).nonlocals  # such as the test's fakes
+        if workflow is source:  # its module is not loaded again
+            shared = {**getattr(workflow.run, "__globals__", {}), **shared}
         calls: Document = {}
 
         def run(ctx: Any, params: Any) -> Any:
             def step(name: str, call: Any, **options: Any) -> Any:
-                calls[name] = _arguments(call, shared)
+                calls[name] = _arguments(call, shared, workflow.run.__module__)
                 return type(ctx).step(ctx, name, call, **options)
 
             def checkpoint(name: str) -> Any:
@@ -308,21 +314,25 @@ class _Journal:
         return self._records.get(name, {"next": "waits" if self.is_replaying else "run"})
 
 
-def _arguments(call: Any, ignored: Mapping[str, Any]) -> dict[str, str]:
-    """Return the storable values that a step's function is bound to: arguments, defaults and local variables."""
+def _arguments(call: Any, ignored: Mapping[str, Any], module: str) -> dict[str, str]:
+    """Return the storable values that a step's function uses directly. Instances of `module`'s classes are opened."""
     values: dict[str, Any] = {}
     if isinstance(call, partial):
         values = {f"argument {number}": value for number, value in enumerate(call.args, 1)} | call.keywords
+    elif inspect.ismethod(call):
+        values = {"self": call.__self__}
     elif inspect.isfunction(call):
-        values = {name: parameter.default for name, parameter in inspect.signature(call).parameters.items()}
+        values = {name: call.__globals__[name] for name in call.__code__.co_names if name in call.__globals__}
+        values |= {name: parameter.default for name, parameter in inspect.signature(call).parameters.items()}
         for name, cell in zip(call.__code__.co_freevars, call.__closure__ or (), strict=True):
             with suppress(ValueError):  # not assigned yet
                 values[name] = cell.cell_contents
     arguments = {}
     for name, value in values.items():
         with suppress(ValueError):
-            if name not in ignored:
-                arguments[name] = canonical(outcomes.encode(value, []))
+            if name not in ignored or ignored[name] is not value:
+                state = getattr(value, "__dict__", value) if type(value).__module__ == module else value
+                arguments[name] = canonical(outcomes.encode(state, []))
     return arguments
 
 

@@ -211,6 +211,8 @@ def complete(tx: Tx, completion: Completion) -> str | None:
     error = None if completion.error is None else truncate_error(completion.error)
     result = None if completion.result is None else canonical(completion.result)
     change(tx, run, state=completion.state, result=result, error=error, completed_at=tx.now, waits_for=None)
+    if completion.state != "interrupted":
+        report_uncertain_steps(tx, run)
     return None
 
 
@@ -296,6 +298,10 @@ def cancel(tx: Tx, run: RunRecord, why: str) -> None:
     """Fail an active run, and record an event that lists any steps whose outcome is unknown."""
     change(tx, run, state="failed", error=f"cancelled: {why}", completed_at=tx.now, waits_for=None)
     tx.notify(RunCancelled(run.run_id))
+    report_uncertain_steps(tx, run)
+
+
+def report_uncertain_steps(tx: Tx, run: RunRecord) -> None:
     steps = workflow_steps.c
     statement = select(steps.name).where(steps.run_id == run.run_id, steps.state == "started", steps.manual == 1)
     uncertain = [row.name for row in tx.execute(statement.order_by(steps.name))]

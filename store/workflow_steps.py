@@ -113,6 +113,7 @@ def checkpoint(tx: Tx, run: RunRecord, name: str, why: str | None = None, *, nes
         return step
     if step is None:
         _insert(tx, run, name, CHECKPOINT, nested=nested)
+        workflow_runs.report_uncertain_steps(tx, run)
     wait(tx, run, name, why)
     return "waits"
 

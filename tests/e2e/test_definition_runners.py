@@ -152,7 +152,7 @@ HOSTILE = {
     "returns nonsense": ("return 7", "reconcile returned int"),
     "takes all memory": ("x = bytearray(64 << 30)", "out of memory"),
     "recurses": ("f = lambda: f()\n    f()", "RecursionError"),
-    "never ends": ("while True: pass", "timed out after 2 s, at bad.resource_manager.py:"),
+    "never ends": ("while True: pass", "timed out after 1 s, at bad.resource_manager.py:"),
     "sends an oversized message": (
         "return ctx.settled({'pid': 1}, conditions=[condition_true('Ready', 'x', 'm' * (9 << 20))])",
         "the runner was stopped: it sent a message larger than 8388608 bytes",
@@ -177,18 +177,18 @@ HOSTILE = {
 
 
 @pytest.mark.req("T49", "T23")
-@pytest.mark.parametrize("what", HOSTILE)
-def test_a_misbehaving_definition_affects_only_its_own_key(harness: HostHarness, what: str) -> None:
-    body, message = HOSTILE[what]
-    harness.put("bad", body, deadline=2)
+def test_a_misbehaving_definition_affects_only_its_own_key(harness: HostHarness) -> None:
+    """The cases share one host, and the runner of its healthy kind."""
     harness.put("good")
-    bad = harness.create("bad", "b")
-    harness.run()
-    good = harness.create("good", "g")
-    harness.run()
-    assert message in harness.events(bad)[0]
-    assert harness.errors(bad) == 1
-    assert harness.ready(good) == "True/Fine"
+    for number, (what, (body, message)) in enumerate(HOSTILE.items()):
+        harness.put("bad", body, deadline=1 if what == "never ends" else 30)
+        bad = harness.create("bad", f"b{number}")
+        harness.run()
+        assert (message in harness.events(bad)[0], harness.errors(bad)) == (True, 1), (what, harness.events(bad))
+        harness.store.write(partial(queue.remove, ref=bad))
+        good = harness.create("good", f"g{number}")
+        harness.run()
+        assert harness.ready(good) == "True/Fine", what
 
 
 @pytest.mark.req("T49")

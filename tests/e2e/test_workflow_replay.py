@@ -78,6 +78,19 @@ def test_a_checkpoint_lets_concurrent_steps_finish(site: WorkflowSite) -> None:
     assert (site.resume("fan")["state"], site.log("fan")) == ("succeeded", ["begin a", "begin b", "end a", "end b"])
 
 
+def test_a_set_has_the_same_order_in_a_new_process(site: WorkflowSite) -> None:
+    body = """
+    note(["".join(set("abcdefghijklmnop")), os.environ.get("PYTHONHASHSEED")])
+    ctx.checkpoint("approval")
+"""
+    site.start("sets", body)
+    site.settled("sets")
+    site.write("sets", f"{body}# a changed file gets a new runner")
+    site.resume("sets")
+    first, replayed = site.log("sets")
+    assert (replayed, first.endswith("None]")) == (first, True)
+
+
 def test_a_checkpoint_inside_a_step_does_not_count_as_skipped(site: WorkflowSite) -> None:
     site.start(
         "nest",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fleet import COMMAND, Fleet
+from tests.support.forks import run_python
 from tests.support.waiting import until
 
 
@@ -62,16 +62,13 @@ def test_a_kind_is_written_run_changed_broken_and_fixed(fleet: Fleet) -> None:
 
 def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:
     fleet.rmctl("init", "resource-manager", "note")
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests"]
-    passing = subprocess.run(
-        command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
-    )
+    code = "import sys, pytest; sys.exit(pytest.main(['-q', '-p', 'no:cacheprovider', 'tests']))"
+    environment = {**fleet.environment, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    passing = run_python(code, cwd=fleet.directory, env=environment)
     assert passing.returncode == 0, passing.stdout
     path = definition(fleet)
     path.write_text(path.read_text().replace("observe=observe_file", "observe=lambda: None"))
-    failing = subprocess.run(
-        command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
-    )
+    failing = run_python(code, cwd=fleet.directory, env=environment)
     assert "test_a_crash_after_a_write_does_not_repeat_it" in failing.stdout
     assert failing.returncode == 1
 

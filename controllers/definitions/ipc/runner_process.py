@@ -88,7 +88,7 @@ class RunnerProcess(ChildProcess):
                     guard.__name__,
                     list(map(str, arguments)),
                     memory_bytes=0,
-                    environment=limits.environment,
+                    environment={**limits.environment, "PYTHONHASHSEED": "0"},  # a replay must order sets the same way
                     read_output=self._read_tail,
                     directory=path.parent,
                     pass_fds=(guard_end.fileno(),),

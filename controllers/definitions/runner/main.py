@@ -130,6 +130,7 @@ def _locate_await() -> str:
 
 def main(argv: list[str]) -> None:
     connection, (digest, path) = connect_to_parent(argv)
+    os.environ.pop("PYTHONHASHSEED", None)  # not for the author's subprocesses
     Runner(Channel(connection)).run(Path(path), digest)
 
 

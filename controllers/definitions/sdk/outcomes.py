@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from math import isfinite
 from pathlib import PosixPath, PurePosixPath
 from pkgutil import resolve_name
 from types import MemberDescriptorType
@@ -57,7 +58,7 @@ SCALARS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
         lambda parts: _parse_datetime(*parts),
     ),
     timedelta: (lambda value: [value.days, value.seconds, value.microseconds], lambda parts: timedelta(*parts)),
-    **{cls: (str, cls) for cls in (Decimal, UUID, PosixPath, PurePosixPath)},
+    **{cls: (str, cls) for cls in (float, Decimal, UUID, PosixPath, PurePosixPath)},
 }
 MAPPINGS: tuple[type, ...] = (dict, OrderedDict, Counter)
 COLLECTIONS: dict[str, type] = {"tuple": tuple, "set": StableSet, "frozenset": StableFrozenSet}
@@ -114,7 +115,7 @@ def check_json(value: Any) -> None:
 def encode(value: Any, lost: list[str], level: int = 0, errors: int = 0) -> Any:
     """Return a value's stored form, and add to `lost` what `decode` cannot restore. Raises ValueError."""
     cls = type(value)
-    if value is None or cls in (bool, int, float, str):
+    if value is None or cls in (bool, int, str) or (cls is float and isfinite(value)):
         return value
     if cls in SCALARS:
         return {TAG + cls.__name__: SCALARS[cls][0](value)}

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+import time
 import uuid
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -82,9 +83,9 @@ class Runs:
         self.clock.advance(1)
         self.id = self.store.write(lambda tx: control_run(tx, {"run": self.id, "do": do, **body}, "ok", "me"))["id"]
 
-    def warnings(self) -> list[str]:
+    def warnings(self, type_: str = "WorkflowReplayDiffers") -> list[str]:
         with self.store.read() as tx:
-            return [event.message for event in events.list_for(tx, self.owner) if event.type == "WorkflowReplayDiffers"]
+            return [event.message for event in events.list_for(tx, self.owner) if event.type == type_]
 
 
 @pytest.fixture(scope="module")
@@ -153,6 +154,7 @@ VALUES = [
     {"staging": 1, "prod": {"b": 1, "a": 2}},
     {80: "web", (1, 2): None, "80": 1.0, None: True},
     [(1, [2, (3,)]), (), b"\x00\xff%41 "],
+    [float("inf"), {float("-inf"): float("nan")}],
     {"$rm.tuple": [1]},
     {"$rm.nested": 1},
     [datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")), datetime(2027, 1, 1, tzinfo=UTC)],
@@ -431,6 +433,18 @@ def test_a_step_that_timed_out_does_not_run_again_in_a_replay(runs: Runs) -> Non
     assert (runs.execute(code), calls) == ({"result": None}, ["slow", "fallback"])
 
 
+@pytest.mark.parametrize("ending", ["waits", "failed"])
+def test_a_manual_step_that_the_workflow_cancels_is_reported(runs: Runs, ending: str) -> None:
+    async def code(ctx, _input):
+        with suppress(TimeoutError if ending == "waits" else ()):
+            async with asyncio.timeout(0.01):
+                await ctx.step("charge", asyncio.Event().wait, manual=True)
+        await ctx.checkpoint("approval")
+
+    assert ending in runs.execute(code)
+    assert runs.warnings("WorkflowUncertain") == ["build k: the outcome of these steps is unknown: charge"]
+
+
 @pytest.mark.parametrize("nested", ["nothing", "checkpoint", "group"])
 def test_a_checkpoint_in_a_task_group_lets_running_steps_finish(runs: Runs, nested: str) -> None:
     async def publish(ctx):
@@ -570,12 +584,24 @@ def test_an_interrupted_run_performs_the_same_steps_as_an_uninterrupted_one(
     assert (outcome["result"], set(program.performed)) == (expected, set(uninterrupted.performed))
 
 
+class Order:
+    def __init__(self) -> None:
+        self.id = uuid.uuid4()
+
+    def place(self) -> None:
+        return None
+
+
 @pytest.mark.parametrize(
     ("code", "problem"),
     [
         (lambda ctx, _: ctx.step(uuid.uuid4().hex, list), "only the replay has step"),
         (lambda ctx, _: ctx.step("a", partial(str, ctx.clock.now())), 'step "a" used {.argument 1'),
         (lambda ctx, _: (tag := uuid.uuid4()) and ctx.step("a", lambda: str(tag)), 'step "a" used {.tag'),
+        (lambda ctx, _: ctx.step("a", Order().place), 'step "a" used {.self'),
+        (lambda ctx, _: (order := Order()) and ctx.step("a", lambda: str(order.id)), 'step "a" used {.order'),
+        (lambda ctx, _: ctx.step("a", partial(str, int(time.time()))), 'step "a" used {.argument 1'),
+        (lambda ctx, _: str(date.today()), "the run ended with"),  # noqa: DTZ011
         (lambda ctx, _: ctx.clock.now(), "the run ended with"),
         (lambda ctx, _: ctx.step("a", lambda: defaultdict(list)), "will lack the type defaultdict"),
         (lambda ctx, _: ctx.step("a", object), "the run failed: ValueError: cannot store a value of type object"),
@@ -593,4 +619,8 @@ def test_check_replay_loads_a_file_again_and_resumes_checkpoints(tmp_path: Path)
     assert check_replay(path, {"n": 1}, checkpoints={"ok": "yes"}) == [{"n": 1}, "yes"]
     path.write_text(head + 'run = workflow("build")(lambda ctx, params: ctx.step(ID, list))')
     with pytest.raises(AssertionError, match="the replay skips step"):
+        check_replay(path)
+    steps = '[ctx.step("a", lambda: STATE.update(x=1)), ctx.step("b", lambda: STATE["x"])]'
+    path.write_text(head + f'STATE = {{}}\nrun = workflow("build")(lambda ctx, params: {steps})')
+    with pytest.raises(AssertionError, match=r'step "b" used {.STATE'):
         check_replay(path)
