@@ -50,12 +50,17 @@ def nested(depth: int) -> Any:
     return value
 
 
-@pytest.mark.parametrize("value", ["x" * MAX_RESULT_BYTES, "\ud800", float("nan"), object(), nested(MAX_DEPTH + 1)])
+@pytest.mark.parametrize("value", ["x" * MAX_RESULT_BYTES, "\ud800", object(), nested(MAX_DEPTH + 1)])
 def test_unstorable_result_fails_its_step_immediately(value: Any) -> None:
     outcome, requests = run_workflow(lambda ctx: ctx.step("a", lambda: value))
     assert "Error: " in outcome["failed"]
     assert "Error: " in requests[-1]["error"]
     assert "failed" in run_workflow(lambda _ctx: value)[0]
+
+
+def test_nan_is_a_valid_result_for_a_step_but_not_for_a_run() -> None:
+    outcome, requests = run_workflow(lambda ctx: ctx.step("a", lambda: float("nan")))
+    assert ("not JSON compliant" in outcome["failed"], requests[-1]["result"]) == (True, {"$rm.float": "nan"})
 
 
 def test_a_result_may_be_nested_as_deep_as_a_manifest() -> None:
