@@ -212,6 +212,9 @@ def test_merge_with_an_unknown_outcome_is_retried_with_backoff(trial: Trial, for
     trial.apply(KEY, {**SPEC, "pollSeconds": 1})
     trial.run_for(120)
     assert len(forge.merges) == 7
+    trial.wake(KEY)
+    trial.run()
+    assert len(forge.merges) == 7, "a trigger must not shorten the backoff"
     assert ready(trial) == "False/EffectUnknown"
     forge.merge_results = []
     trial.run_for(60)
