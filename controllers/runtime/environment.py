@@ -13,9 +13,6 @@ from _thread import allocate_lock
 from collections.abc import Callable
 from contextlib import suppress
 
-import structlog
-
-log = structlog.get_logger("rmctl.task")
 SWITCH_SECONDS = 0.0005
 """The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
 GC_THRESHOLDS = (50_000, 2, 10)
@@ -50,6 +47,10 @@ class Threads:
         return FifoEvent()
 
     def spawn(self, name: str, target: Callable[[], None]) -> threading.Thread:
+        import structlog  # noqa: PLC0415  runners use only the clock, and start a third faster without it
+
+        log = structlog.get_logger("rmctl.task")
+
         def run() -> None:
             while True:
                 try:

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import ROOT
 from tests.support.fleet import COMMAND, Fleet
+from tests.support.forks import run_python
 from tests.support.waiting import until
 
 
@@ -22,7 +21,7 @@ def fleet() -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         started = Fleet(Path(name))
         started.cwd = Path(name)
-        started.environment |= {"PYTHONPATH": str(ROOT), "XDG_CONFIG_HOME": str(Path(name) / "config")}
+        started.environment |= {"XDG_CONFIG_HOME": str(Path(name) / "config")}
         yield started
         started.end()
 
@@ -63,16 +62,13 @@ def test_a_kind_is_written_run_changed_broken_and_fixed(fleet: Fleet) -> None:
 
 def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:
     fleet.rmctl("init", "resource-manager", "note")
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests"]
-    passing = subprocess.run(
-        command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
-    )
+    code = "import sys, pytest; sys.exit(pytest.main(['-q', '-p', 'no:cacheprovider', 'tests']))"
+    environment = {**fleet.environment, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    passing = run_python(code, cwd=fleet.directory, env=environment)
     assert passing.returncode == 0, passing.stdout
     path = definition(fleet)
     path.write_text(path.read_text().replace("observe=observe_file", "observe=lambda: None"))
-    failing = subprocess.run(
-        command, cwd=fleet.directory, env=fleet.environment, capture_output=True, text=True, check=False
-    )
+    failing = run_python(code, cwd=fleet.directory, env=environment)
     assert "test_a_crash_after_a_write_does_not_repeat_it" in failing.stdout
     assert failing.returncode == 1
 
