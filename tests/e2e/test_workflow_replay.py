@@ -57,6 +57,21 @@ def test_a_run_stops_at_a_renamed_step_and_continues_once_the_code_is_restored(s
     assert (site.resume("bill")["state"], site.log("bill")) == ("succeeded", ["charged", "shipped"])
 
 
+def test_a_step_that_timed_out_is_recorded_and_does_not_run_again(site: WorkflowSite) -> None:
+    site.start(
+        "late",
+        """
+    try:
+        await asyncio.wait_for(ctx.step("primary", lambda: note("primary") or asyncio.Future()), 1)
+    except TimeoutError:
+        await ctx.checkpoint("approval")
+        await ctx.step("fallback", lambda: note("fallback"))
+""",
+    )
+    assert [step["state"] for step in site.settled("late")["steps"]] == ["failed", "started"]
+    assert (site.resume("late")["state"], site.log("late")) == ("succeeded", ["primary", "fallback"])
+
+
 def test_a_checkpoint_lets_concurrent_steps_finish(site: WorkflowSite) -> None:
     site.start(
         "fan",

@@ -26,7 +26,7 @@ from rmctl.controllers.definitions.sdk.effects import (
     run_steps,
     run_steps_async,
 )
-from rmctl.controllers.definitions.sdk.history import SETTLE_ITERATIONS, History
+from rmctl.controllers.definitions.sdk.history import SETTLE_ITERATIONS, STALL_SECONDS, History
 from rmctl.controllers.definitions.sdk.outcomes import StepFailed as StepFailed  # noqa: PLC0414  public API name
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.names import KIND
@@ -36,6 +36,8 @@ from rmctl.resources.validation import Invalid, parse
 DEADLINE_SECONDS = 3600.0
 MAX_STEP_NAME_LENGTH = 512
 DRAIN_POLL_SECONDS = 0.02
+CUT_OFF = "$rm.cutOff"
+"""The stored outcome of a step that the workflow cancelled, as with a timeout: the seconds for which it ran."""
 _enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
 
 
@@ -136,11 +138,22 @@ class StepExecutor:
         name, parents = begin["name"], _enclosing_steps.get()
         response = self._begin(begin, parents, in_order=bool(parents) or await self._history.reach_async(name))
         if response["next"] == "run":
-            with self._executing(name, parents) as attempt:
-                attempt.finish(await run_steps_async(_calling(call), self._ask))
+            began = asyncio.get_running_loop().time()
+            try:
+                with self._executing(name, parents) as attempt:
+                    attempt.finish(await run_steps_async(_calling(call), self._ask))
+            except asyncio.CancelledError:  # a manual step remains in doubt instead
+                if not (begin["manual"] or parents or self.suspension or self.cancellation.is_set()):
+                    result = {CUT_OFF: asyncio.get_running_loop().time() - began}
+                    self._ask({"step": "end", "name": name, "error": "cancelled by the workflow", "result": result})
+                raise
             if not parents:
                 await self._history.deliver(name)
             return _unwrap(attempt.outcome.value)
+        if response["next"] == "failed" and CUT_OFF in (response.get("result") or ()):
+            await asyncio.sleep(response["result"][CUT_OFF] + STALL_SECONDS)  # the workflow cancels it again
+            self.suspension = {"interrupted": f'the workflow cancelled step "{name}" before, but not in this replay'}
+            response = {"next": "waits"}
         if response["next"] == "waits":
             for _ in range(SETTLE_ITERATIONS):  # lets the steps that were gathered with this one start
                 await asyncio.sleep(0)

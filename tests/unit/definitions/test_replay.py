@@ -28,7 +28,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from rmctl import StepFailed, workflow
 from rmctl.api.http.operations.workflow_runs import control_run
-from rmctl.controllers.definitions.sdk import history, outcomes
+from rmctl.controllers.definitions.sdk import history, outcomes, workflows
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.workflows import execute
 from rmctl.controllers.definitions.workflows.store_engine import handle_step_request, record_wait
@@ -431,6 +431,39 @@ def test_a_step_that_timed_out_does_not_run_again_in_a_replay(runs: Runs) -> Non
     runs.execute(code)
     runs.control()
     assert (runs.execute(code), calls) == ({"result": None}, ["slow", "fallback"])
+
+
+def with_fallback(calls: list[str], seconds: float | None) -> Callable[..., Any]:
+    """The primary hangs only the first time."""
+
+    async def call(name):
+        calls.append(name)
+        if calls == ["primary"]:
+            await asyncio.Future()
+        return name
+
+    async def code(ctx, _input):
+        try:
+            return await asyncio.wait_for(ctx.step("primary", partial(call, "primary")), seconds)
+        except TimeoutError:
+            return await ctx.step("fallback", partial(call, "fallback"))
+
+    return code
+
+
+def test_a_step_that_timed_out_does_not_run_again_after_a_kill_during_its_fallback(runs: Runs) -> None:
+    calls = []
+    assert runs.execute(with_fallback(calls, 0.05), after=3) == {"cancelled": True}
+    assert runs.execute(with_fallback(calls, 0.05)) == {"result": "fallback"}
+    assert calls == ["primary", "fallback", "fallback"]
+
+
+def test_a_run_is_interrupted_if_its_code_no_longer_cancels_a_step(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workflows, "STALL_SECONDS", 0)
+    calls = []
+    runs.execute(with_fallback(calls, 0.05), after=3)
+    error = 'the workflow cancelled step "primary" before, but not in this replay'
+    assert (runs.execute(with_fallback(calls, None)), calls) == ({"interrupted": error}, ["primary", "fallback"])
 
 
 @pytest.mark.parametrize("ending", ["waits", "failed"])
