@@ -19,6 +19,7 @@ from anyio import to_thread
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, replace_json, sync_directory
 from rmctl.agent.start_request import StartRequest, directory_name
 
@@ -49,12 +50,19 @@ def bundle_volumes_of(request: StartRequest) -> dict[str, BundleVolume]:
 class BundleVolumes:
     """The bundle volumes on this node. `list_running` returns the requests of the instances that are alive."""
 
-    def __init__(self, data: Path, images: ImageManager, list_running: Callable[[], Iterable[StartRequest]]) -> None:
+    def __init__(
+        self,
+        data: Path,
+        images: ImageManager,
+        list_running: Callable[[], Iterable[StartRequest]],
+        unclaimed: UnclaimedVolumes,
+    ) -> None:
         self._directory = data / "bundle-volumes"
         self._images = images
         self._list_running = list_running
         self._volumes: dict[str, BundleVolume] = {}
         self._lock = anyio.Lock(fast_acquire=True)
+        self._unclaimed = unclaimed
 
     def load(self) -> None:
         """Read the records of a previous agent. The next start that mounts a volume replaces a damaged record."""
@@ -87,12 +95,14 @@ class BundleVolumes:
     async def remove(self, volume: BundleVolume) -> str:
         """Remove a deleted volume, unless a newer one has its name. Returns the error message if that fails.
 
-        The volume then stays listed, so the server asks again.
+        The volume then stays listed, so the server asks again. A disowned volume is kept: nobody has deleted it.
         """
         async with self._lock:
             known = self._volumes.get(volume.engine_name)
             try:
-                if known is not None and known.id in ("", volume.id):
+                if known is not None and not known.id:
+                    self._unclaimed.add(known.engine_name)
+                elif known is not None and known.id == volume.id:
                     await self._remove(known)
             except (EngineError, OSError) as error:
                 log.error("cannot remove a deleted volume; will retry", volume=volume.engine_name, reason=str(error))
@@ -110,7 +120,7 @@ class BundleVolumes:
     async def _remove(self, volume: BundleVolume) -> None:
         for request in self._list_running():  # the engine does not know about a container that is yet to be created
             mounted = bundle_volumes_of(request).get(volume.name)
-            if mounted is not None and mounted.engine_name == volume.engine_name and volume.id in ("", mounted.id):
+            if mounted is not None and mounted.engine_name == volume.engine_name and volume.id == mounted.id:
                 raise EngineError(f"instance {request.instance} is still using it")
         await self._images.call(partial(Engine.remove_volume, name=volume.engine_name))
         await to_thread.run_sync(self._delete_record, volume)

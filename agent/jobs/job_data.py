@@ -10,6 +10,7 @@ paths in the agent's data directory prevent that, even across restarts:
 from __future__ import annotations
 
 import itertools
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -22,6 +23,7 @@ from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
 from rmctl.agent.jobs import containers, directories
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, sync_directory
 from rmctl.agent.start_request import StartRequest
 
@@ -35,12 +37,13 @@ log = structlog.get_logger()
 class JobData:
     """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names."""
 
-    def __init__(self, data: Path, images: ImageManager) -> None:
+    def __init__(self, data: Path, images: ImageManager, unclaimed: UnclaimedVolumes) -> None:
+        self._unclaimed = unclaimed
         self._jobs = data / "jobs"
         self._deleted_volumes = data / "deleted-volumes"
         self._images = images
-        self._unreleased: dict[str, bool] = {}
-        """The `has_volumes` flag of each deleted job whose data still occupies its name.
+        self._unreleased: dict[str, tuple[bool, bool]] = {}
+        """The `has_volumes` and `keep_volumes` flags of each deleted job whose data still occupies its name.
 
         This is not persisted, because a restarted agent reports these jobs again.
         """
@@ -51,14 +54,15 @@ class JobData:
         """Return the jobs that have a directory on this node, excluding those being removed."""
         return [path.name for path in _list(self._jobs) if not path.name.startswith(DELETED_PREFIX)]
 
-    async def remove(self, name: str, *, has_volumes: bool) -> str:
+    async def remove(self, name: str, *, has_volumes: bool, keep_volumes: bool = False) -> str:
         """Remove a deleted job's data. Failures are logged, and `watch` retries them.
 
         Returns the error message if a new job could still reach the data, in which case `prepare` blocks that job.
         `has_volumes` means that the job may have volumes even if no engine is currently responding.
+        With `keep_volumes`, only the directory is removed, and the next job with this name inherits the volumes.
         """
         async with self._lock(name):
-            self._unreleased[name] = has_volumes
+            self._unreleased[name] = has_volumes, keep_volumes
         return await self._try_to_release(name)
 
     async def prepare(self, request: StartRequest) -> None:
@@ -116,7 +120,11 @@ class JobData:
         """
         if name not in self._unreleased:
             return None
-        if self._unreleased[name] or self._images.version:
+        has_volumes, keep_volumes = self._unreleased[name]
+        if keep_volumes:
+            with suppress(EngineError):
+                self._unclaimed.add(*await self._images.call(partial(_list_volumes, name=name)))
+        elif has_volumes or self._images.version:
             try:
                 await self._images.call(partial(_remove_volumes, name=name))
             except EngineError as error:
@@ -166,8 +174,12 @@ class JobData:
         return self._locks.setdefault(name, anyio.Lock(fast_acquire=True))
 
 
+def _list_volumes(engine: Engine, name: str) -> tuple[str, ...]:
+    return engine.list_volumes(f"{containers.JOB}={name}")
+
+
 def _remove_volumes(engine: Engine, name: str) -> None:
-    for volume in engine.list_volumes(f"{containers.JOB}={name}"):
+    for volume in _list_volumes(engine, name):
         engine.remove_volume(volume)
 
 

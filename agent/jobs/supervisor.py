@@ -45,6 +45,7 @@ from rmctl.agent.jobs.program_check import find_problem
 from rmctl.agent.jobs.secret_memory import default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, boottime
@@ -114,8 +115,9 @@ class Supervisor:
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
         self.blobs = self._files.blobs
-        self.job_data = JobData(data, images)
-        self.volumes = BundleVolumes(data, images, self._list_running)
+        self.unclaimed = UnclaimedVolumes()
+        self.job_data = JobData(data, images, self.unclaimed)
+        self.volumes = BundleVolumes(data, images, self._list_running, self.unclaimed)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
         self._agent_env = dict(os.environ)
@@ -414,7 +416,8 @@ class Supervisor:
     async def forget(self, project: str, job: str, uid: str, volume: str = "") -> Applied | Deferred:
         """Remove a deleted job's data once its instances have exited, unless a newer job is already using it.
 
-        The instances are removed last, because they identify the data as belonging to the deleted job.
+        The instances are removed last, because they identify the data as belonging to the deleted job. Without one
+        that does, the server may never have known the job, so its volumes are kept.
         With `volume`, remove that bundle volume instead: `job` is then its replica, and `uid` its ID.
         """
         if volume:
@@ -433,7 +436,9 @@ class Supervisor:
         async with self._directory_lock(name):
             if set(self._table.in_directory(name)) <= set(deleted):
                 problem = await self.job_data.remove(
-                    name, has_volumes=any(instance.request.image for instance in deleted)
+                    name,
+                    has_volumes=any(instance.request.image for instance in deleted),
+                    keep_volumes=not any(instance.owner for instance in deleted),
                 )
                 if problem:
                     return Deferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)

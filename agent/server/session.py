@@ -128,6 +128,7 @@ class Session:
                 if (usage := self._parts.supervisor.usage.take()) is not None:
                     heartbeat.usage.CopyFrom(usage)
                 heartbeat.kept.extend(self._directories_to_check())
+                heartbeat.unclaimed_volumes.extend(self._parts.supervisor.unclaimed.take())
                 await write(wire.Up(heartbeat=heartbeat))
             for message in self._parts.outbox.take():
                 await write(message)
@@ -185,15 +186,20 @@ class Session:
                 self._receive_ack(down.ack)
 
     async def _handle_restore(self, welcome: wire.Welcome) -> None:
-        try:
-            await self._parts.supervisor.handle_restore(welcome.restored.instances, welcome.restored.lost_jobs)
-        except OSError as error:
-            raise StreamLost(f"cannot switch to the server's new epoch: {error}") from error
+        await self._switch_epoch(welcome.restored.instances, welcome.restored.lost_jobs)
         self._parts.epoch.announce(welcome.epoch)
         raise NewEpoch("the server has a new epoch, probably after a restore; reporting all instances again")
 
+    async def _switch_epoch(self, instances: Iterable[str], lost_jobs: Iterable[str]) -> None:
+        try:
+            await self._parts.supervisor.handle_restore(instances, lost_jobs)
+        except OSError as error:
+            raise StreamLost(f"cannot switch to the server's new epoch: {error}") from error
+
     async def _resume(self, welcome: wire.Welcome) -> None:
         if welcome.HasField("epoch"):
+            if welcome.epoch != self._hello.epoch:  # a node that rejoins with a token gets no `restored`
+                await self._switch_epoch((), [directory.job_uid for directory in welcome.gone])
             await to_thread.run_sync(self._parts.epoch.save, welcome.epoch)
         self._welcome = welcome
         self._acknowledge_heartbeat(0)

@@ -168,6 +168,12 @@ class AgentFacts:
         """Store the node's current images, and retry the pull effects that may have completed."""
         self._store.write(lambda tx: _store_images(tx, node, references))
 
+    def unclaimed_volumes(self, node: str, names: Sequence[str]) -> None:
+        """Warn that the node has volumes that no job or bundle in this database owns."""
+        message = f"keeps volumes that this database does not know: {', '.join(names)[:1000]}"
+        advice = "apply their bundles to reuse them, or remove them with the node's container engine"
+        self._store.write(lambda tx: warn(tx, node, "UnclaimedVolumes", f"{message}; {advice}"))
+
     def find_unneeded_images(self, references: tuple[str, ...]) -> tuple[str, ...]:
         """Return the references and bare digests that no job or template uses.
 

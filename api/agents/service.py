@@ -340,6 +340,8 @@ class AgentService:
                         self._facts.find_stale_directories, directories_from_wire(up.heartbeat.kept)
                     )
                     ack.gone.extend(directories_to_wire(stale))
+                if up.heartbeat.unclaimed_volumes:
+                    await self._write(self._facts.unclaimed_volumes, node, tuple(up.heartbeat.unclaimed_volumes))
                 if up.heartbeat.HasField("usage"):
                     self._facts.add_samples(node, up.heartbeat.usage.SerializeToString())
                 await self._heartbeats.store(node)

@@ -709,6 +709,7 @@ class Heartbeat(_message.Message):
     REMOVABLE_IMAGES_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    UNCLAIMED_VOLUMES_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     @_builtins.property
     def images(self) -> Global___Images:
@@ -726,6 +727,10 @@ class Heartbeat(_message.Message):
     def usage(self) -> Global___Usage:
         """Set in some heartbeats. Replaces the previous samples of all of the node's instances."""
 
+    @_builtins.property
+    def unclaimed_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Engine volumes that the agent has kept although the server does not know their job or bundle. Each is sent once."""
+
     def __init__(
         self,
         *,
@@ -734,10 +739,11 @@ class Heartbeat(_message.Message):
         removable_images: _abc.Iterable[_builtins.str] | None = ...,
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
         usage: Global___Usage | None = ...,
+        unclaimed_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq", "unclaimed_volumes", b"unclaimed_volumes", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -119,12 +119,17 @@ class Fleet:
         assert popen.stdout is not None
         return Process(popen, popen.stdout.readline())
 
-    def end(self) -> None:
+    def stop_processes(self) -> None:
+        """Stop the server, the agents and the clients. Jobs keep running."""
         for popen in reversed(self._processes):
             popen.terminate()
             popen.wait()
             if popen.stdout is not None:
                 popen.stdout.close()
+        self._processes.clear()
+
+    def end(self) -> None:
+        self.stop_processes()
         for name in self.nodes:
             stop_all(self.directory / "agents" / name, grace=0)
 
