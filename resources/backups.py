@@ -1,0 +1,72 @@
+"""Where, when and for how long restic backups are kept, for volumes and for the server."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated
+
+from pydantic import AfterValidator, Field, model_validator
+
+from rmctl.resources.cron import Cron, TimeZone, next_time
+from rmctl.resources.model import Count, Frozen, Number, Text, quoted
+
+GOOD_TAG = "good"
+"""Marks a snapshot once every step has succeeded. restic also saves snapshots that are incomplete."""
+OVERDUE = "BackupOverdue"
+REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
+
+
+def check_repository(text: str) -> str:
+    """Return the location unchanged, or raise ValueError. Other restic backends can run arbitrary commands."""
+    if not REPOSITORY.fullmatch(text):
+        forms = "an absolute path, s3:https://HOST/BUCKET or sftp:USER@HOST:PATH"
+        raise ValueError(f"{quoted(text)} is not a backup location; expected {forms}")
+    return text
+
+
+class BackupSchedule(Frozen):
+    """When backups are taken."""
+
+    cron: Cron = "0 3 * * *"
+    """A cron expression with five fields: minute, hour, day of month, month and day of week."""
+    time_zone: TimeZone = "UTC"
+    """The IANA time zone in which `cron` is evaluated."""
+
+    def next_after(self, instant: float) -> float:
+        return next_time(self.cron, self.time_zone, instant)
+
+
+class Keep(Frozen):
+    """Which backups are retained. A backup is kept if any rule selects it."""
+
+    last: Count = 0
+    """The number of most recent backups to keep."""
+    daily: Count = 0
+    """The number of days for which the day's last backup is kept. Days without a backup do not count."""
+    weekly: Count = 0
+    """The same for weeks."""
+    monthly: Count = 0
+    """The same for months."""
+
+    @model_validator(mode="after")
+    def _keeps_something(self) -> Keep:
+        if not self.flags():
+            raise ValueError("expected last, daily, weekly or monthly to be at least 1; omit keep to keep every backup")
+        return self
+
+    def flags(self) -> list[str]:
+        """Return the options for `restic forget`."""
+        return [f"--keep-{rule}={count}" for rule, count in self if count]
+
+
+class BackupPolicy(Frozen):
+    """Scheduled backups to a restic repository."""
+
+    to: Annotated[Text, Field(max_length=1024), AfterValidator(check_repository)]
+    """An absolute path, `s3:https://HOST/BUCKET` or `sftp:USER@HOST:PATH`."""
+    schedule: BackupSchedule = BackupSchedule()
+    """When backups are taken."""
+    keep: Keep | None = None
+    """Which backups are retained. If unset, all are."""
+    max_age_hours: Annotated[Number, Field(gt=0, le=87_600)] = 26
+    """`BackupOverdue` is reported when the last good backup is older than this."""
