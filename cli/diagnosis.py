@@ -22,7 +22,7 @@ from rmctl.resources.version import is_older
 MIB = 1024 * 1024
 LOW_DISK_BYTES = 256 * MIB
 MIN_DISK_BYTES = 32 * MIB
-MAX_BACKUP_AGE_SECONDS = 26 * 3600
+MAX_BACKUP_AGE_HOURS = 26
 MAX_QUEUE_DELAY_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0
 MAX_PINNED_FRAMES = 2000
@@ -85,13 +85,17 @@ def _corrupt_rows(facts: dict[str, Any]) -> Iterator[Finding]:
 
 
 def _backup(facts: dict[str, Any]) -> Finding:
-    last = facts.get("lastBackup")
+    last, scheduled = facts.get("lastBackup"), facts.get("scheduledBackup") or {}
+    if scheduled.get("error"):
+        return Finding("warn", "backup", f"the scheduled backup failed: {scheduled['error']}")
     if not isinstance(last, dict):
         return Finding("warn", "backup", "no backup yet; create one with `rmctl backup FILE`")
     at, now = parse_timestamp(last.get("at")), parse_timestamp(facts.get("now"))
     age = (now - at) if at is not None and now is not None else 0.0
     message = f"verified {format_duration(age)} ago, revision {last.get('revision')}, {last.get('where')}"
-    return Finding("warn" if age > MAX_BACKUP_AGE_SECONDS else "ok", "backup", message)
+    return Finding(
+        "warn" if age > scheduled.get("maxAgeHours", MAX_BACKUP_AGE_HOURS) * 3600 else "ok", "backup", message
+    )
 
 
 def _disk(free: int, size: int) -> Finding:

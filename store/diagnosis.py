@@ -22,7 +22,7 @@ from rmctl.store.db.tables import effects, metadata, resources
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Refused
-from rmctl.store.maintenance import backups
+from rmctl.store.maintenance import backups, scheduled_backups
 from rmctl.store.resource_rows import corrupt_refs
 from rmctl.store.store import Store
 
@@ -34,7 +34,7 @@ def content(tx: Tx) -> Document:
     """Summarize the database's contents: row counts, and everything that needs an operator's attention."""
     indeterminate = select(func.count()).select_from(effects).where(effects.c.state == "indeterminate")
     hold, backup = pauses.find_hold(tx), backups.last(tx)
-    oldest = queue.oldest_due(tx)
+    oldest, scheduled = queue.oldest_due(tx), scheduled_backups.find(tx)
     return {
         "rotten": corrupt_refs(row._mapping for row in tx.execute(select(resources))),
         "rows": {table.name: _count(tx, table) for table in metadata.sorted_tables},
@@ -44,6 +44,7 @@ def content(tx: Tx) -> Document:
         "oldestDueSeconds": 0.0 if oldest is None else round(max(tx.now - oldest, 0.0), 3),
         "held": None if hold is None else {"reason": hold.reason, "by": hold.by, "since": rfc3339(hold.since)},
         "lastBackup": None if backup is None else {**backup, "at": rfc3339(float(backup["at"]))},
+        "scheduledBackup": scheduled and {"maxAgeHours": scheduled.max_age_hours, "error": scheduled.error},
         "secrets": [list(secret[:3]) for secret in secrets.list_all(tx)],
         "now": rfc3339(tx.now),
     }

@@ -5,8 +5,10 @@ from __future__ import annotations
 import getpass
 import hashlib
 import os
+from contextlib import ExitStack
 from pathlib import Path
 from shlex import quote
+from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
@@ -123,7 +125,12 @@ def _sync_parent_directory(file: Path) -> None:
 
 def restore(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="backup to restore")],
+    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="backup to restore")] = None,
+    repository: Annotated[
+        str | None, typer.Option("--from", metavar="URL", help="the server's backup.to, to restore instead of FILE")
+    ] = None,
+    password_file: Annotated[Path | None, typer.Option(metavar="FILE", help="the password for --from")] = None,
+    snapshot: Annotated[str | None, typer.Option(metavar="ID", help="snapshot in --from [default: the latest]")] = None,
     data: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="data directory to restore into [default: RM_DATA, or ~/.local/state/rmctl]"),
@@ -140,29 +147,39 @@ def restore(
     from rmctl.store.maintenance import restore as restoring
 
     _check_store(store)
+    if (file is None) == (repository is None):
+        raise UsageError("expected either FILE or --from URL")
+    if repository is None and (password_file or snapshot):
+        raise UsageError("--password-file and --snapshot apply only to --from")
     data_dir = (data or data_directory()).absolute()
-    target = str(data_dir)
+    target, origin, cleanup = str(data_dir), "", ExitStack()
     try:
+        if file is None:
+            file, origin = _unpack(str(repository), password_file, snapshot, None if verify_only else data_dir, cleanup)
         if verify_only:
             verified, aside = backups.verify(file), None
         elif store is not None:
             from rmctl.store.cluster.postgres import restore as postgres
             from rmctl.store.cluster.postgres.engine import describe
 
-            result = postgres.restore(file, store, data_dir, by=_user(), now=session.now(), replace=replace)
+            result = postgres.restore(
+                file, store, data_dir, by=_user(), now=session.now(), replace=replace, snapshot=origin
+            )
             verified, aside, target = result.verified, result.aside, describe(store)
         else:
-            result = restoring.restore(file, data_dir, by=_user(), now=session.now(), replace=replace)
+            result = restoring.restore(file, data_dir, by=_user(), now=session.now(), replace=replace, snapshot=origin)
             verified, aside = result.verified, result.aside
     except StoreError as error:
         hint = "use --replace to move it aside" if isinstance(error, DatabaseExists) else ""
         raise BadEnvironment(str(error), hint=hint) from None
     except OSError as error:
         raise BadEnvironment(f"{error.filename or file}: {(error.strerror or str(error)).lower()}") from None
+    finally:
+        cleanup.close()
     if output_format:
         emit_json(
             {
-                "file": str(file.absolute()),
+                "file": origin or str(file.absolute()),
                 "data": None if verify_only else str(data_dir),
                 "aside": None if aside is None else str(aside),
                 "schema": verified.schema,
@@ -174,7 +191,8 @@ def restore(
         return 0
     count = verified.rows["resources"]
     summary = f"{count} resource{'s' * (count != 1)}, revision {verified.revision}, schema {verified.schema}"
-    out(safe(f"{file} is valid: {summary}" if verify_only else f"{target} restored from {file}: {summary}"))
+    source = origin or file
+    out(safe(f"{source} is valid: {summary}" if verify_only else f"{target} restored from {source}: {summary}"))
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
     if verified.from_postgres and not verify_only:
@@ -191,6 +209,30 @@ def restore(
             f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server"
         )
     return 0
+
+
+def _unpack(
+    url: str, password_file: Path | None, wanted: str | None, data_dir: Path | None, cleanup: ExitStack
+) -> tuple[Path, str]:
+    """Unpack a snapshot into a temporary directory. Return its database and its description."""
+    from rmctl.cli.server.restic import Repository
+    from rmctl.resources.instants import rfc3339
+    from rmctl.store.db.engine import DATABASE
+
+    if password_file is None:
+        raise UsageError("--from needs --password-file")
+    repository = Repository(url, password_file)
+    snapshots = repository.snapshots()
+    matching = [snapshot for snapshot in snapshots if wanted in (None, snapshot.id)]
+    if not matching:
+        known = ", ".join(f"{snapshot.id} ({snapshot.at:%F %R})" for snapshot in snapshots[-10:])
+        raise UsageError(f"{url} has no good snapshot {wanted or ''}".strip(), hint=known and f"the latest are {known}")
+    if data_dir is not None:
+        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    at, chosen, _ = matching[-1]
+    directory = Path(cleanup.enter_context(TemporaryDirectory(dir=data_dir, prefix="restoring-")))
+    repository.run("restore", chosen, "--no-lock", "--verify", f"--target={directory}")
+    return directory / DATABASE, f"snapshot {chosen} of {rfc3339(float(int(at.timestamp())))} in {url}"
 
 
 def _user() -> str:

@@ -28,6 +28,7 @@ from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
 from rmctl.cli.server import experiments
+from rmctl.cli.server.backups import ServerBackups
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, directories
@@ -62,6 +63,7 @@ from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources
 from rmctl.store.auth.secrets import SecretFiles, any_sealed
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import scheduled_backups
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
@@ -129,6 +131,8 @@ class Server:
         machine_drivers = drivers(clouds, self._store, self._environment, self._join_token)
         self._audit = MachineAudit(self._store, self._environment, machine_drivers)
         self._catalogs = CatalogRefresh(self._store, self._environment, catalog_sources(clouds))
+        backup = settings.backup if settings.effects == "apply" else None
+        self._backups = ServerBackups(self._store, self._environment, directory, backup) if backup else None
         self._manager = Manager(
             self._store,
             self._environment,
@@ -180,6 +184,10 @@ class Server:
         self._audit.start()
         self._catalogs.start()
         token = _listener_token(self._settings.directory) if http else ""
+        if self._backups:
+            self._backups.start()
+        else:
+            await asyncio.to_thread(self._store.write, scheduled_backups.remove)
         credentials = self._authority.grpc_credentials() if self._authority else None
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
         extra_handlers += [self._relay.handler()] if self._relay else []
@@ -251,6 +259,8 @@ class Server:
         """Stop reconciling and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
+        if self._backups:
+            await asyncio.to_thread(self._backups.stop)
         await asyncio.to_thread(self._audit.stop)
         await asyncio.to_thread(self._catalogs.stop)
         await asyncio.to_thread(self._definitions.stop)

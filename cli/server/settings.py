@@ -22,6 +22,7 @@ from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
+from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
@@ -135,6 +136,13 @@ class Mail(Frozen):
     """`starttls` encrypts the connection if the mail server supports it."""
 
 
+class Backup(BackupPolicy):
+    """Scheduled backups of the database, secrets and certificates."""
+
+    password_file: Annotated[Text, Field(min_length=1)]
+    """The file that contains the repository's password."""
+
+
 class Experimental(Frozen):
     """Features that may still change."""
 
@@ -213,6 +221,7 @@ class ServerSettings(Frozen):
     aws: Aws | None = None
     oci: Oci | None = None
     mail: Mail | None = None
+    backup: Backup | None = None
     experimental: Experimental = Experimental()
     node_services: tuple[ListedService, ...] = ()
     """Applied when the server starts."""

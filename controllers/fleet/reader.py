@@ -38,6 +38,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import scheduled_backups
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
 
@@ -216,8 +217,10 @@ class FleetReader(Reader):
         return machines.costs(self._tx, pool)
 
     def problems(self, project: str | None) -> Sequence[Problem]:
-        """Return the problems in a project, or in all projects, oldest first."""
-        return self._fleet.status_index.read(self._tx).alertable(project)
+        """Return the problems in a project, or in all projects and the server, oldest first."""
+        problems = self._fleet.status_index.read(self._tx).alertable(project)
+        overdue = scheduled_backups.find_overdue(self._tx) if project is None else None
+        return problems if overdue is None else sorted([*problems, overdue], key=lambda problem: problem.since)
 
     def scheduling(self) -> Scheduling:
         """Return the server's placement settings."""

@@ -20,6 +20,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "RepeatedExit": 30,
     "RunFailed": 0,
     "RemediationHeld": 0,
+    "BackupOverdue": 0,
     "RunOverdue": 300,
     "Stalled": 300,
     "NotReady": 300,

@@ -6,7 +6,7 @@ CONDITION_NAMES = frozenset(
     """
     Abortable Aborted Active AgentFailed AllHeld AllRunning AtMaxNodes AtTarget Available BackingOff BackupNotRunning
     BackupRunning BadCredentials BeforePointOfNoReturn BlackHole Booked Booting Broken Busy Cancelled CapacityShort
-    BootTimeout
+    BackupOverdue BootTimeout
     Churn Closed Completed Connected Cordoned CrashLooping DataLost Dedicated DefinitionUnusable Deleting
     DevicesUnhealthy Done Dormant Draining Dropped EffectDeferred EffectUnknown Expired FilesRefused Finished Flapping
     Guaranteed HasCapacity Ignored ImagesPrefetched Interrupted InterruptiblePrimary InvalidShape InvalidSpec

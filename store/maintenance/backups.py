@@ -19,7 +19,7 @@ from sqlalchemy.pool import NullPool
 from rmctl.resources.canonical_json import Document
 from rmctl.store.auth.secrets import any_sealed
 from rmctl.store.db import meta
-from rmctl.store.db.engine import READ, open_engine
+from rmctl.store.db.engine import DATABASE, READ, WORKFLOW_FILE, open_engine
 from rmctl.store.db.schema import Schema, find_revision
 from rmctl.store.db.tables import changes
 from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
@@ -31,6 +31,8 @@ NAME = "backup"
 DIRECTORY = "backups"
 INCOMPLETE_COPY_HINT = "start a server on that directory, then run rmctl backup"
 CHUNK_BYTES = 1024 * 1024
+COMPANIONS = ("secrets", "tls", "http-token", WORKFLOW_FILE)
+"""What a server needs from its data directory besides the database."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +51,21 @@ def make(engine: Engine, path: Path, schema: Schema | None = None) -> VerifiedBa
     """Write a backup and verify it. Raises Full, OSError, or Refused if the backup is damaged."""
     copy(engine, path)
     return verify(path, schema)
+
+
+def stage(engine: Engine, directory: Path, staging: Path) -> VerifiedBackup:
+    """Copy the database and its companions in the data directory to a new directory. Raises like `make`."""
+    staging.parent.mkdir(mode=0o700, exist_ok=True)
+    staging.mkdir(mode=0o700)
+    verified = make(engine, staging / DATABASE)
+    for source in (directory / name for name in COMPANIONS):
+        if source.is_dir():
+            shutil.copytree(source, staging / source.name, ignore=shutil.ignore_patterns("*.new"))
+        elif source.exists() and source.name == WORKFLOW_FILE:
+            copy(open_engine(source), staging / source.name)
+        elif source.exists():
+            shutil.copy(source, staging)
+    return verified
 
 
 def open_backup(engine: Engine, path: Path) -> tuple[VerifiedBackup, BinaryIO]:

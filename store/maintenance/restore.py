@@ -16,7 +16,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.registry import KINDS
 from rmctl.store import pauses
 from rmctl.store.capacity import slot_numbers
-from rmctl.store.db.engine import DATABASE, check_local_file_system
+from rmctl.store.db.engine import DATABASE, WORKFLOW_FILE, check_local_file_system
 from rmctl.store.db.lock import lock_directory
 from rmctl.store.errors import DatabaseExists, Refused
 from rmctl.store.maintenance import backups, epochs
@@ -42,8 +42,11 @@ class Restored:
     aside: Path | None
 
 
-def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool = False) -> Restored:
-    """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database."""
+def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool = False, snapshot: str = "") -> Restored:
+    """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database.
+
+    If `file` was unpacked from a snapshot, `snapshot` describes it, and the companions next to `file` are restored too.
+    """
     verified = backups.verify(file)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     check_local_file_system(directory)
@@ -55,12 +58,12 @@ def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool =
         staged = directory / f"{DATABASE}.restored"
         staged.unlink(missing_ok=True)
         _copy(file, staged)
-        _prepare(staged, file, by=by, now=now)
+        _prepare(staged, snapshot or str(file), snapshot or file.name, by=by, now=now)
         if not (database.exists() and file.samefile(database)):
-            _record_backup(staged, backups.record_of(verified, str(file.absolute()), now))
+            _record_backup(staged, backups.record_of(verified, snapshot or str(file.absolute()), now))
         if backups.verify(staged).rows["resources"] != verified.rows["resources"]:
             raise Refused(f"the copy {staged} differs from {file}: check the disk and try again")
-        aside = move_aside(directory, now) if database.exists() else None
+        aside = replace_files(directory, file.parent if snapshot else None, now)
         staged.replace(database)
         backups.sync(database)
     finally:
@@ -75,17 +78,16 @@ def _copy(file: Path, staged: Path) -> None:
             source.backup(target)
 
 
-def _prepare(staged: Path, file: Path, *, by: str, now: float) -> None:
+def _prepare(staged: Path, source: str, name: str, *, by: str, now: float) -> None:
     """Put effects on hold, advance the epoch, and restart the change log at a much higher revision."""
-    reason = f"restored from {file.name}"
-    hold = canonical({"reason": reason, "by": by, "since": now})
-    restored = canonical({"at": now, "file": str(file), "by": by, "when": rfc3339(now)})
+    hold = canonical({"reason": f"restored from {name}", "by": by, "since": now})
+    restored = canonical({"at": now, "file": source, "by": by, "when": rfc3339(now)})
     with closing(sqlite3.connect(staged)) as connection, connection:
         connection.execute("PRAGMA journal_mode=DELETE")
         row = connection.execute("SELECT value FROM meta WHERE name = ?", (epochs.NAME,)).fetchone()
         epoch = str(epochs.after_restore(0 if row is None else int(row[0]), now))
-        for name, value in ((pauses.HOLD, hold), (pauses.RESTORED, restored), (epochs.NAME, epoch)):
-            connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (name, value))
+        for key, value in ((pauses.HOLD, hold), (pauses.RESTORED, restored), (epochs.NAME, epoch)):
+            connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (key, value))
         head = connection.execute("SELECT coalesce(max(revision), 0) FROM changes").fetchone()[0]
         revision = max(head + REVISION_GAP, int(now * 1000))
         connection.execute("DELETE FROM changes WHERE revision < ?", (head,))
@@ -121,12 +123,20 @@ def _record_backup(staged: Path, record: Document) -> None:
         connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (backups.NAME, canonical(record)))
 
 
-def move_aside(directory: Path, now: float) -> Path:
-    """Move the replaced database and its WAL into a new subdirectory, and return that directory."""
-    aside = directory / f"replaced-{int(now)}"
-    aside.mkdir(mode=0o700)
-    for suffix in SUFFIXES:
-        path = directory / f"{DATABASE}{suffix}"
-        if path.exists():
+def replace_files(directory: Path, unpacked: Path | None, now: float) -> Path | None:
+    """Move the database aside, and replace its companions with those in `unpacked`. Return where the old files are."""
+    names = [f"{DATABASE}{suffix}" for suffix in SUFFIXES]
+    if unpacked is not None:
+        names += [*backups.COMPANIONS, *(f"{WORKFLOW_FILE}{suffix}" for suffix in SUFFIXES[1:])]
+    old = [directory / name for name in names if (directory / name).exists()]
+    aside = directory / f"replaced-{int(now)}" if old else None
+    if aside is not None:
+        aside.mkdir(mode=0o700)
+        for path in old:
             path.rename(aside / path.name)
+    if unpacked is not None:
+        for path in unpacked.rglob("*"):
+            backups.sync(path)
+        for path in (unpacked / name for name in backups.COMPANIONS if (unpacked / name).exists()):
+            path.rename(directory / path.name)
     return aside

@@ -40,6 +40,7 @@ PROGRAMS = {
     "podman": Program("podman runc"),
     "postgres": Program("postgresql", "lib/postgresql/*/bin/initdb", "initdb"),
     "promtool": Program("prometheus"),
+    "restic": Program("restic"),
     "ssh": Program("openssh-client"),
     "sshd": Program("openssh-server", "sbin/sshd"),
     "systemd-analyze": Program("systemd"),

@@ -88,7 +88,8 @@ def _line(problem: Problem) -> str:
         text = problem.unready
     elif problem.condition == OUTAGE and problem.unready:  # every other condition states its own cause
         text = f"{text.rstrip('.')}; {problem.unready}"
-    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}\n  {command('why', problem.ref)}"
+    diagnosis = command("doctor") if problem.ref.kind == "server" else command("why", problem.ref)
+    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}\n  {diagnosis}"
 
 
 def _ended_line(record: ReportedProblem) -> str:

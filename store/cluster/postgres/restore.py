@@ -22,7 +22,9 @@ from rmctl.store.maintenance import backups
 from rmctl.store.maintenance import restore as files
 
 
-def restore(file: Path, url: str, directory: Path, *, by: str, now: float, replace: bool = False) -> files.Restored:
+def restore(
+    file: Path, url: str, directory: Path, *, by: str, now: float, replace: bool = False, snapshot: str = ""
+) -> files.Restored:
     """Restore a backup in one transaction, with the same checks as a restore to SQLite. Raises Refused.
 
     The database's previous contents are saved in the data directory, and any SQLite database there is moved aside.
@@ -32,7 +34,7 @@ def restore(file: Path, url: str, directory: Path, *, by: str, now: float, repla
         lock = lock_directory(directory)
         stack.callback(lock.release)
         scratch = Path(stack.enter_context(TemporaryDirectory(dir=directory, prefix="restoring-")))
-        verified = files.restore(file, scratch, by=by, now=now).verified
+        verified = files.restore(file, scratch, by=by, now=now, snapshot=snapshot).verified
         source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
         Schema().migrate(source)
         _check_no_dbos_runs(source, file)
@@ -48,7 +50,7 @@ def restore(file: Path, url: str, directory: Path, *, by: str, now: float, repla
             replace_rows(source, target)
             target.exec_driver_sql("ANALYZE")
         lock.record_store_id(find_store_id(source) or "")
-        moved = files.move_aside(directory, now) if (directory / sqlite.DATABASE).exists() else None
+        moved = files.replace_files(directory, scratch if snapshot else None, now)
     return files.Restored(verified, saved_copy or moved)
 
 

@@ -1,0 +1,106 @@
+"""The background task that backs up the database, secrets and certificates on a schedule."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from rmctl.cli.server.restic import Repository, host_of
+from rmctl.cli.server.settings import Backup
+from rmctl.controllers.runtime.periodic import PeriodicTask
+from rmctl.resources.backups import GOOD_TAG
+from rmctl.store import pauses
+from rmctl.store.cluster import servers
+from rmctl.store.environment import Environment
+from rmctl.store.errors import Refused, StoreError
+from rmctl.store.maintenance import backups, epochs, scheduled_backups
+from rmctl.store.maintenance.scheduled_backups import ScheduledBackups
+from rmctl.store.store import Store
+
+log = structlog.get_logger("rmctl.backups")
+POLL_SECONDS = 30.0
+RETRY_SECONDS = 600.0
+
+
+class ServerBackups:
+    """Takes the first backup immediately. Only the leader takes backups, and never while effects are paused."""
+
+    def __init__(self, store: Store, environment: Environment, directory: Path, settings: Backup) -> None:
+        self._store = store
+        self._directory = directory
+        self._settings = settings
+        self._repository = Repository(settings.to, Path(settings.password_file))
+        self._task = PeriodicTask(environment, "backups", self.back_up_if_due, POLL_SECONDS)
+
+    def start(self) -> None:
+        self._task.start(immediately=True)
+
+    def stop(self) -> None:
+        self._repository.interrupt()
+        self._task.stop()
+
+    def back_up_if_due(self) -> float | None:
+        settings = self._settings
+        with self._store.read() as tx:
+            stored, now, epoch = scheduled_backups.find(tx), tx.now, epochs.get(tx)
+            may_run = servers.is_leader(tx) and pauses.find_hold(tx) is None
+        state = stored if stored and stored.to == settings.to else ScheduledBackups(settings.to, 0, now)
+        state = state._replace(max_age_hours=settings.max_age_hours)
+        if stored is None or (may_run and state != stored):
+            self._record(state)
+        is_due = state.error or state.good_at is None or now >= settings.schedule.next_after(state.good_at)
+        if not (may_run and is_due):
+            return None
+        try:
+            self._open(epoch, may_create=state.good_at is None)
+            verified = self._save(host_of(epoch))
+            self._store.write(partial(backups.record_backup, verified=verified, where=settings.to))
+            state = state._replace(good_at=now, error="")
+            if settings.keep:
+                since_restore = (f"--tag={GOOD_TAG}", f"--host={host_of(epoch)}", "--group-by=host")
+                self._repository.run("forget", *settings.keep.flags(), *since_restore, "--prune")
+        except (StoreError, OSError) as error:
+            log.warning("cannot back up the server", error=str(error))
+            self._record(state._replace(error=str(error)))
+            return RETRY_SECONDS
+        log.info("backed up the server", to=settings.to, revision=verified.revision)
+        self._record(state)
+        return None
+
+    def _record(self, state: ScheduledBackups) -> None:
+        self._store.write(partial(scheduled_backups.put, state=state))
+
+    def _open(self, epoch: epochs.Epoch, *, may_create: bool) -> None:
+        """Refuse another database's repository, so that an empty or stale server's backup is never the latest."""
+        try:
+            snapshots = self._repository.snapshots()
+        except Refused as unreadable:
+            if not may_create:
+                raise
+            try:
+                self._repository.run("init")
+            except Refused as error:
+                raise Refused(f"{unreadable}; {error}") from None
+            return
+        if not all(snapshot.is_history_of(epoch) for snapshot in snapshots):
+            raise Refused(
+                f"{self._settings.to} holds the backups of another database: "
+                "restore them with rmctl restore --from, or set backup.to to a new location"
+            )
+        self._repository.run("unlock")
+
+    def _save(self, host: str) -> backups.VerifiedBackup:
+        staging = self._directory / backups.DIRECTORY / "staged"
+        shutil.rmtree(staging, ignore_errors=True)
+        try:
+            verified = backups.stage(self._store.engine, self._directory, staging)
+            output = self._repository.run("backup", "--json", f"--host={host}", ".", cwd=staging)
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+        self._repository.run("check", "--read-data-subset=10%")
+        self._repository.run("tag", f"--add={GOOD_TAG}", json.loads(output.splitlines()[-1])["snapshot_id"])
+        return verified

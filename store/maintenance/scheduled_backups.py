@@ -1,0 +1,46 @@
+"""The state of the server's scheduled backups, which alerts and `rmctl doctor` read."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rmctl.resources.backups import OVERDUE
+from rmctl.resources.durations import HOUR, format_duration
+from rmctl.resources.names import Ref
+from rmctl.resources.records.problem import Problem
+from rmctl.store.db import meta
+from rmctl.store.db.transaction import Tx
+
+NAME = "scheduled-backup"
+
+
+class ScheduledBackups(NamedTuple):
+    """`since` is when `to` was first configured, and `error` is why the latest attempt failed."""
+
+    to: str
+    max_age_hours: float
+    since: float
+    good_at: float | None = None
+    error: str = ""
+
+
+def find(tx: Tx) -> ScheduledBackups | None:
+    stored = meta.find(tx, NAME)
+    return None if stored is None else ScheduledBackups(**stored)
+
+
+def put(tx: Tx, state: ScheduledBackups) -> None:
+    meta.put(tx, NAME, state._asdict())
+
+
+def remove(tx: Tx) -> None:
+    meta.remove(tx, NAME)
+
+
+def find_overdue(tx: Tx) -> Problem | None:
+    state = find(tx)
+    if state is None or tx.now < (due := (state.good_at or state.since) + state.max_age_hours * HOUR):
+        return None
+    message = f"no good backup in {state.to} for over {format_duration(state.max_age_hours * HOUR)}"
+    message += f": {state.error}" if state.error else ""
+    return Problem(Ref("server", "server"), "server", OVERDUE, OVERDUE, message, due, {})

@@ -1,0 +1,70 @@
+"""restic repositories that open quickly, and an S3 server on loopback."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import threading
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import scrypt, sha256
+from pathlib import Path
+
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.poly1305 import Poly1305
+
+PASSWORD = "correct horse"
+CHUNKER_POLYNOMIAL = "3da3358b4dc173"
+
+
+def create_repository(path: Path) -> None:
+    """Like `restic init`, whose key costs every later command half a second of CPU time."""
+    for name in ("data", "index", "keys", "locks", "snapshots"):
+        (path / name).mkdir(parents=True)
+    master, salt = os.urandom(64), os.urandom(64)
+    secret = {"encrypt": _base64(master[:32]), "mac": {"k": _base64(master[32:48]), "r": _base64(master[48:])}}
+    sealed = _seal(scrypt(PASSWORD.encode(), salt=salt, n=2, r=1, p=1, dklen=64), secret)
+    key = json.dumps({"kdf": "scrypt", "N": 2, "r": 1, "p": 1, "salt": _base64(salt), "data": _base64(sealed)}).encode()
+    (path / "keys" / sha256(key).hexdigest()).write_bytes(key)
+    config = {"version": 2, "id": os.urandom(32).hex(), "chunker_polynomial": CHUNKER_POLYNOMIAL}
+    (path / "config").write_bytes(_seal(master, config))
+
+
+def _seal(key: bytes, document: object) -> bytes:
+    nonce = os.urandom(16)
+    text = Cipher(algorithms.AES(key[:32]), modes.CTR(nonce)).encryptor().update(json.dumps(document).encode())
+    pad = Cipher(algorithms.AES(key[32:48]), modes.CTR(nonce)).encryptor().update(bytes(16))
+    return nonce + text + Poly1305.generate_tag(key[48:] + pad, text)
+
+
+def _base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def snapshots_in(path: Path) -> list[dict]:
+    command = ["restic", "snapshots", "--json", "--no-lock", "--no-cache", f"--repo={path}"]
+    return json.loads(subprocess.check_output(command, env={**os.environ, "RESTIC_PASSWORD": PASSWORD})) or []
+
+
+def damage_packs(path: Path) -> None:
+    for pack in (path / "data").glob("*/*"):
+        data = pack.read_bytes()
+        pack.chmod(0o600)
+        pack.write_bytes(data[:20] + bytes([data[20] ^ 1]) + data[21:])
+
+
+@contextmanager
+def an_s3_server() -> Iterator[str]:
+    """Yield the URL of a moto server."""
+    from moto.moto_server.werkzeug_app import create_backend_app
+    from werkzeug.serving import make_server
+
+    server = make_server("127.0.0.1", 0, create_backend_app("s3"), threaded=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    try:
+        yield f"http://127.0.0.1:{server.port}"
+    finally:
+        server.shutdown()
+        server.server_close()

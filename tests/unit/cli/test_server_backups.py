@@ -1,0 +1,110 @@
+"""The schedule, retention and guards of the server's backups, with real restic."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from rmctl.cli.server.backups import RETRY_SECONDS, ServerBackups
+from rmctl.cli.server.settings import Backup, read
+from rmctl.controllers.runtime.environment import Threads
+from rmctl.resources.durations import HOUR
+from rmctl.resources.validation import Invalid, parse
+from rmctl.store import pauses
+from rmctl.store.db import meta
+from rmctl.store.maintenance import backups, epochs, scheduled_backups
+from tests.support.restic import PASSWORD, create_repository, snapshots_in
+from tests.support.stores import open_store
+
+MIDNIGHT = 1_798_070_400.0
+
+
+class Site(Threads):
+    """A store that is backed up daily at 03:00, with a clock that the test sets."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.time, self.data, self.repository = MIDNIGHT, directory / "data", directory / "repository"
+        self.password = directory / "password"
+        self.password.write_text(PASSWORD)
+        create_repository(self.repository)
+        self.store = open_store(self.data, self)
+        settings = {"to": str(self.repository), "passwordFile": str(self.password), "keep": {"last": 1}}
+        self._backups = ServerBackups(self.store, self, self.data, parse(Backup, settings))
+
+    def now(self) -> float:
+        return self.time
+
+    def at(self, hours: float) -> tuple[float | None, str]:
+        """Poll, and return the hour of the last good backup and the latest error."""
+        self.time = MIDNIGHT + hours * HOUR
+        delay = self._backups.back_up_if_due()
+        state = self.store.write(scheduled_backups.find)
+        assert delay == (RETRY_SECONDS if state.error else None)
+        return state.good_at and (state.good_at - MIDNIGHT) / HOUR, state.error
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    with closing(site.store):
+        yield site
+
+
+@pytest.mark.needs("restic")
+def test_backups_follow_the_schedule_and_retention_spares_those_before_a_restore(site: Site) -> None:
+    assert [site.at(0), site.at(2.9)] == [(0, ""), (0, "")]
+    (first,) = snapshots_in(site.repository)
+    site.store.write(lambda tx: (meta.put(tx, epochs.NAME, 7), pauses.hold_effects(tx, "restored", "ada")))
+    assert site.at(3) == (0, "")
+    site.store.write(pauses.resume_effects)
+    assert [site.at(4), site.at(27)] == [(4, ""), (27, "")]
+    before, after = snapshots_in(site.repository)
+    assert (before, after["tags"], after["hostname"].endswith(".7")) == (first, ["good"], True)
+
+    for name, value in ((epochs.NAME, 0), ("store", "an-empty-database")):
+        site.store.write(lambda tx, name=name, value=value: meta.put(tx, name, value))
+        assert "holds the backups of another database" in site.at(51)[1]
+        site.store.write(lambda tx: meta.put(tx, epochs.NAME, 7))
+    assert snapshots_in(site.repository) == [before, after]
+
+
+@pytest.mark.needs("restic")
+def test_a_failing_backup_becomes_overdue_until_one_succeeds(site: Site) -> None:
+    site.password.write_text("wrong")
+    assert "wrong password" in site.at(0)[1]
+    site.time += 25.9 * HOUR
+    assert site.store.write(scheduled_backups.find_overdue) is None
+    site.time += 0.2 * HOUR
+    assert site.store.write(scheduled_backups.find_overdue).since == MIDNIGHT + 26 * HOUR
+    site.password.write_text(PASSWORD)
+    assert (site.at(26.2), site.store.write(scheduled_backups.find_overdue)) == ((pytest.approx(26.2), ""), None)
+
+
+def test_the_workflow_database_is_staged_with_the_commits_in_its_log(site: Site, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(site.data / "workflows.db", isolation_level=None)) as live:
+        live.executescript("PRAGMA journal_mode=WAL; CREATE TABLE steps (n); INSERT INTO steps VALUES (1)")
+        backups.stage(site.store.engine, site.data, tmp_path / "staged")
+    with closing(sqlite3.connect(tmp_path / "staged/workflows.db")) as staged:
+        assert staged.execute("SELECT n FROM steps").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "message"),
+    [
+        ("to", "backups", "is not a backup location"),
+        ("to", "rclone:remote:path", "is not a backup location"),
+        ("to", "sftp:-oProxyCommand=x:path", "is not a backup location"),
+        ("keep", {"daily": 0}, "omit keep to keep every backup"),
+        ("schedule", {"cron": "daily"}, "expected five fields"),
+    ],
+)
+def test_invalid_backup_settings_are_rejected(field: str, value: object, message: str) -> None:
+    with pytest.raises(Invalid) as raised:
+        read({"data": "/data", "backup": {"to": "/backups", "passwordFile": "p", field: value}}, environment={})
+    (error,) = map(str, raised.value.errors)
+    assert (error.startswith(f"settings.backup.{field}"), message in error) == (True, True), error
