@@ -104,7 +104,7 @@ def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Documen
         case {"step": "warn", "name": str() as name, "lost": str() as lost}:
             workflow_steps.warn(tx, run, name, lost)
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
-            return _next_action(workflow_steps.begin(tx, run, name, manual=manual, nested="nested" in message))
+            return _next_action(workflow_steps.begin(tx, run, name, manual=manual, nested=bool(message.get("nested"))))
         case {"step": "checkpoint", "name": str() as name}:
             return _next_action(workflow_steps.find_answer(tx, run, name))
         case {"step": "end", "name": str() as name, "error": str() as error}:
