@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import termios
 from collections.abc import Iterable
 from typing import TextIO
 
@@ -78,8 +77,12 @@ def print_info(text: str) -> None:
 
 
 def _is_raw(stream: TextIO) -> bool:
+    if not stream.isatty():
+        return False
+    import termios
+
     try:
-        return stream.isatty() and not termios.tcgetattr(stream)[1] & termios.OPOST
+        return not termios.tcgetattr(stream)[1] & termios.OPOST
     except (termios.error, OSError):
         return False
 
