@@ -34,9 +34,10 @@ Workloads = Mapping[Ref, str]
 
 _disconnected = select(node_facts.c.node).where(node_facts.c.connected == 0)
 _is_node = (table.c.kind == "node", table.c.project == "")
-_unheard = prepared(
-    select(table.c.name).where(*_is_node, table.c.name.in_(_disconnected), table.c.status.like(bindparam("pattern")))
-)
+_marked = select(table.c.name).where(*_is_node, table.c.status.like(bindparam("pattern")))
+_unheard = prepared(_marked.where(table.c.name.in_(_disconnected)))
+_just_heard = prepared(_marked.where(table.c.name.not_in(_disconnected)))
+_MARK = {"pattern": f'%"reason":"{UNHEARD}"%'}
 _written_since = prepared(
     select(table.c.name, table.c.status).where(*_is_node, table.c.resource_version > bindparam("r"))
 )
@@ -63,7 +64,7 @@ def is_marked(node_conditions: Iterable[conditions.Condition]) -> bool:
 
 def workloads(tx: Tx) -> Workloads:
     """Return the jobs on unheard nodes, and their owners."""
-    return workloads_on(tx, [row.name for row in tx.execute(_unheard, {"pattern": f'%"reason":"{UNHEARD}"%'})])
+    return workloads_on(tx, [row.name for row in tx.execute(_unheard, _MARK)])
 
 
 def workloads_on(tx: Tx, nodes: Collection[str]) -> Workloads:
@@ -78,12 +79,15 @@ def workloads_on(tx: Tx, nodes: Collection[str]) -> Workloads:
 
 
 def changed_since(tx: Tx, revision: int) -> Workloads:
-    """Return the workloads whose node has become ready or unready after this revision."""
-    since = tx.execute(_revision_time, {"r": revision + 1}).scalar_one_or_none()
-    if since is None:
-        return {}
-    rows = tx.execute(_written_since, {"r": revision}).all()
-    return workloads_on(tx, [row.name for row in rows if _ready_since(row.status) >= since - ROUNDING_SECONDS])
+    """Return the workloads whose node has become ready or unready after this revision.
+
+    A Hello has no revision, so this includes the nodes that have connected but have not been reconciled yet.
+    """
+    names = {row.name for row in tx.execute(_just_heard, _MARK)}
+    if (since := tx.execute(_revision_time, {"r": revision + 1}).scalar_one_or_none()) is not None:
+        rows = tx.execute(_written_since, {"r": revision}).all()
+        names |= {row.name for row in rows if _ready_since(row.status) >= since - ROUNDING_SECONDS}
+    return workloads_on(tx, names)
 
 
 def _ready_since(status: str) -> float:

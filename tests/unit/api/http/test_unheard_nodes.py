@@ -24,7 +24,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.selectors import Selector
-from rmctl.store import changes, queue, resources
+from rmctl.store import changes, nodes, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
@@ -176,3 +176,14 @@ def test_a_watch_reports_that_the_node_has_reconnected(stage: Stage, reconnects_
         assert (type_, ready(bundle)[1:3]) == ("MODIFIED", HEALTHY)
         assert bookmark["metadata"]["resourceVersion"] == str(changes.head(tx))
         assert watches.next_events(tx, watch, position) == ([], True)
+
+
+def test_a_watch_that_starts_between_a_hello_and_the_next_reconcile_reports_the_reconnect(stage: Stage) -> None:
+    stage.start_server()
+    with stage.store.read() as tx:
+        revision = lists.page(tx, BY_NAME["bundle"], None, EVERYTHING).revision
+    stage.store.write(lambda tx: [nodes.set_connected(tx, facts.node, True) for facts in nodes.all_facts(tx)])
+    watch = watches.Watch(BY_NAME["bundle"], None, EVERYTHING, snapshot=False, revision=revision)
+    with stage.store.read() as tx:
+        events, _ = watches.next_events(tx, watch, watches.start(tx, watch)[0])
+    assert [(type_, ready(bundle)[1:3]) for type_, bundle in events] == [("MODIFIED", HEALTHY)]
