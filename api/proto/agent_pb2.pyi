@@ -2968,25 +2968,19 @@ class Mount(_message.Message):
 
     COPY_FIELD_NUMBER: _builtins.int
     CREATE_FIELD_NUMBER: _builtins.int
-    USERS_FIELD_NUMBER: _builtins.int
     create: _builtins.bool
     """Create the copy unless the node has ever had it."""
     @_builtins.property
     def copy(self) -> Global___CopyRef: ...
-    @_builtins.property
-    def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """If not empty, the start is deferred while a job whose UID is not listed has the copy open."""
-
     def __init__(
         self,
         *,
         copy: Global___CopyRef | None = ...,
         create: _builtins.bool = ...,
-        users: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "create", b"create", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "create", b"create"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

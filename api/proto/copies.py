@@ -26,10 +26,7 @@ def ref_from_wire(message: wire.CopyRef) -> CopyRef:
 
 
 def mounts_to_wire(mounts: Mapping[str, Mount]) -> dict[str, wire.Mount]:
-    return {
-        name: wire.Mount(copy=ref_to_wire(mount.copy), create=mount.create, users=mount.users)
-        for name, mount in mounts.items()
-    }
+    return {name: wire.Mount(copy=ref_to_wire(mount.copy), create=mount.create) for name, mount in mounts.items()}
 
 
 def copies_to_wire(reports: Iterable[CopyReport]) -> wire.Copies:

@@ -35,11 +35,10 @@ class CopyRef:
 
 @dataclass(frozen=True)
 class Mount:
-    """A copy to mount. Unless `users` is empty, only jobs with these UIDs may have it open at the same time."""
+    """A copy to mount. With `create`, a node that has never had it creates it."""
 
     copy: CopyRef
     create: bool = False
-    users: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

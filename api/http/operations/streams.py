@@ -30,9 +30,9 @@ from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.task_logs import find_task_slot
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller, Services
-from rmctl.api.http.stream_relay import RateLimit, StreamRelay
+from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
-from rmctl.api.stream_calls import AgentCall
+from rmctl.api.stream_calls import AgentCall, RateLimit
 from rmctl.controllers.providers.agent_driver import DISCONNECTED, ENDED
 from rmctl.controllers.providers.volume_commands import VolumeStream
 from rmctl.resources import commands, streams
@@ -82,6 +82,8 @@ class StreamRoutes(RouteGroup):
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
         self._limit = RateLimit(services.stream_bytes_per_second)
+        if services.switchboard is not None:
+            services.switchboard.limit = self._limit
         self._counts = Counter[tuple[str, str]]()
         self._recently_audited: set[tuple[str, str, str]] = set()
         self._stopping = asyncio.Event()
