@@ -29,7 +29,6 @@ SUITES = (
     "whole",
     "schedulers",
     "streams",
-    "volumes",
     "cost",
 )
 

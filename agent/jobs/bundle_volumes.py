@@ -1,4 +1,4 @@
-"""Records and removes bundle volumes for servers up to version 0.2, which do not manage copies.
+"""Records which bundle volumes are on this node, and removes them at the server's request.
 
 The engine's name for a volume is reused when a bundle, or a name in its `volumes`, is deleted and created again, but
 the volume's ID is not. Each volume's ID is stored in `bundle-volumes/NAME` before the volume is created, and until it
@@ -19,6 +19,7 @@ from anyio import to_thread
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, replace_json, sync_directory
 from rmctl.agent.start_request import StartRequest, directory_name
 
@@ -54,12 +55,14 @@ class BundleVolumes:
         data: Path,
         images: ImageManager,
         list_running: Callable[[], Iterable[StartRequest]],
+        unclaimed: UnclaimedVolumes,
     ) -> None:
         self._directory = data / "bundle-volumes"
         self._images = images
         self._list_running = list_running
         self._volumes: dict[str, BundleVolume] = {}
         self._lock = anyio.Lock(fast_acquire=True)
+        self._unclaimed = unclaimed
 
     def load(self) -> None:
         """Read the records of a previous agent. The next start that mounts a volume replaces a damaged record."""
@@ -97,7 +100,9 @@ class BundleVolumes:
         async with self._lock:
             known = self._volumes.get(volume.engine_name)
             try:
-                if known is not None and known.id and known.id == volume.id:
+                if known is not None and not known.id:
+                    self._unclaimed.add(known.engine_name)
+                elif known is not None and known.id == volume.id:
                     await self._remove(known)
             except (EngineError, OSError) as error:
                 log.error("cannot remove a deleted volume; will retry", volume=volume.engine_name, reason=str(error))
@@ -109,8 +114,7 @@ class BundleVolumes:
         lost = set(ids)
         async with self._lock:
             for volume in self.list_all():
-                if volume.id and volume.id in lost:
-                    log.warning("keeping a volume that the server does not know", volume=volume.engine_name)
+                if volume.id in lost:
                     await self._save(volume._replace(id=""))
 
     async def _remove(self, volume: BundleVolume) -> None:

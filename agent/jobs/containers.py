@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import ipaddress
 import json
 import math
-import posixpath
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rmctl.agent.container_options import ContainerOptions
@@ -40,8 +37,6 @@ FAST_ARP_EXPIRY = {
 """With these, a container notices its gateway's new MAC address within seconds instead of about a minute."""
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 """Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
-IMAGE_VOLUME = "IMAGE-"
-"""Begins the name of a volume that stands in for an image's `VOLUME`. Names in a spec contain no underscore."""
 
 
 def runner_input(
@@ -73,8 +68,8 @@ def runner_input(
             "exited": str(own.path / SELF_CONTAINED),
             "secrets": [env[name] for name in request.referenced_secrets],
             "volumes": {
-                **{name: {OWNER: owner} for name in engine_volumes(request)},
                 **{volume_name(request, name): labels for name in named_volumes(request)},
+                **{volume.engine_name: {OWNER: owner} for volume in bundle_volumes_of(request).values()},
             },
             "container": {
                 **settings_of(request, env, binds, address, cpu_list, endpoint),
@@ -87,31 +82,12 @@ def runner_input(
 
 def named_volumes(request: StartRequest) -> list[str]:
     """Return the names of the volumes that belong to the job, and are removed with it."""
-    others = {*request.container.bundle_volumes, *request.container.mounts}
-    return [name for name in _volume_sources(request) if name not in others]
-
-
-def engine_volumes(request: StartRequest) -> list[str]:
-    return [volume_name(request, name) for name in _volume_sources(request)]
-
-
-def _volume_sources(request: StartRequest) -> list[str]:
-    return [split_mode(source)[0] for source in request.container.volumes.values() if not source.startswith("/")]
-
-
-def with_image_volumes(request: StartRequest, paths: Iterable[str]) -> StartRequest:
-    """Give the job a volume for each of its image's `VOLUME` paths at which it mounts nothing else."""
-    container = request.container
-    taken = {*map(posixpath.normpath, (*container.volumes, *container.options.tmpfs)), JOB_DIRECTORY}
-    free = {posixpath.normpath(f"/{path.lstrip('/')}") for path in paths if ":" not in path} - taken
-    added = {path: IMAGE_VOLUME + hashlib.sha256(path.encode()).hexdigest()[:12] for path in sorted(free)}
-    return replace(request, container=replace(container, volumes={**container.volumes, **added}))
+    sources = (split_mode(source)[0] for source in request.container.volumes.values())
+    return [name for name in sources if not name.startswith("/") and name not in request.container.bundle_volumes]
 
 
 def volume_name(request: StartRequest, name: str) -> str:
     """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
-    if name in request.container.mounts:
-        return request.container.mounts[name].copy.name
     shared = bundle_volumes_of(request).get(name)
     return f"{request.directory_name}.{name}" if shared is None else shared.engine_name
 

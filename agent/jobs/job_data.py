@@ -10,7 +10,6 @@ paths in the agent's data directory prevent that, even across restarts:
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +23,7 @@ from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
 from rmctl.agent.jobs import containers, directories
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, sync_directory
 from rmctl.agent.start_request import StartRequest
 
@@ -35,13 +35,10 @@ log = structlog.get_logger()
 
 
 class JobData:
-    """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names.
+    """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names."""
 
-    While `keeps_copies` returns True, the only volumes that are removed are those of a job's image.
-    """
-
-    def __init__(self, data: Path, images: ImageManager, keeps_copies: Callable[[], bool] = bool) -> None:
-        self._keeps_copies = keeps_copies
+    def __init__(self, data: Path, images: ImageManager, unclaimed: UnclaimedVolumes) -> None:
+        self._unclaimed = unclaimed
         self._jobs = data / "jobs"
         self._deleted_volumes = data / "deleted-volumes"
         self._images = images
@@ -74,7 +71,7 @@ class JobData:
         async with self._lock(name):
             try:
                 await self._release(name)
-                if containers.named_volumes(request) or request.container.keep_image_volumes:
+                if containers.named_volumes(request):
                     await self._remove_marked_volumes(name)
             except EngineError as error:
                 raise EngineError(f"cannot remove the volumes of a deleted job with the same name: {error}") from error
@@ -126,12 +123,10 @@ class JobData:
         has_volumes, keep_volumes = self._unreleased[name]
         if keep_volumes:
             with suppress(EngineError):
-                for volume in await self._images.call(partial(_list_volumes, name=name)):
-                    if not self._keeps_copies():
-                        log.warning("keeping a volume that the server does not know", volume=volume)
+                self._unclaimed.add(*await self._images.call(partial(_list_volumes, name=name)))
         elif has_volumes or self._images.version:
             try:
-                await self._images.call(partial(self._remove_volumes, name=name))
+                await self._images.call(partial(_remove_volumes, name=name))
             except EngineError as error:
                 _log_failure("volumes", name, error)
                 await to_thread.run_sync(self._mark_volumes, name)
@@ -155,14 +150,9 @@ class JobData:
     async def _remove_marked_volumes(self, name: str) -> None:
         marker = self._deleted_volumes / name
         if marker.exists():
-            await self._images.call(partial(self._remove_volumes, name=name))
+            await self._images.call(partial(_remove_volumes, name=name))
             marker.unlink()
             await to_thread.run_sync(sync_directory, marker.parent)  # a resurrected marker would delete new volumes
-
-    def _remove_volumes(self, engine: Engine, name: str) -> None:
-        for volume in _list_volumes(engine, name):
-            if not self._keeps_copies() or f".{containers.IMAGE_VOLUME}" in volume:
-                engine.remove_volume(volume)
 
     async def _try_to_remove_directory(self, path: Path) -> None:
         try:
@@ -186,6 +176,11 @@ class JobData:
 
 def _list_volumes(engine: Engine, name: str) -> tuple[str, ...]:
     return engine.list_volumes(f"{containers.JOB}={name}")
+
+
+def _remove_volumes(engine: Engine, name: str) -> None:
+    for volume in _list_volumes(engine, name):
+        engine.remove_volume(volume)
 
 
 def _log_failure(part: str, name: str, error: Exception) -> None:

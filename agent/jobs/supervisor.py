@@ -18,13 +18,12 @@ from anyio.abc import TaskGroup
 from rmctl.agent.containers.addresses import DEFAULT_RANGE, Endpoint
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import PULL_REFUSED, ImageManager, ImageRequest
-from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, CopyBusy, JobRejected
+from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, JobRejected
 from rmctl.agent.hardware.cpus import list_allowed_cpus
 from rmctl.agent.jobs import admission, containers, directories, environment, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
 from rmctl.agent.jobs.bundle_volumes import BundleVolume, BundleVolumes
-from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
@@ -46,12 +45,12 @@ from rmctl.agent.jobs.program_check import find_problem
 from rmctl.agent.jobs.secret_memory import default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, boottime
 from rmctl.agent.start_request import (
     Applied,
-    Container,
     Deferred,
     JobFile,
     Outcome,
@@ -62,7 +61,6 @@ from rmctl.agent.start_request import (
 )
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.copies import COPY_UNAVAILABLE
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, NO_RUNTIME, STOPPED_FIRST, UNSUPPORTED
 from rmctl.resources.records.exits import SUPERSEDED, ExitCause
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
@@ -100,7 +98,7 @@ class Supervisor:
         send: Send = lambda _message: None,
         network_range: IPv4Network = DEFAULT_RANGE,
     ) -> None:
-        self.data = data
+        self._data = data
         self._instances = data / "instances"
         self._jobs = data / "jobs"
         self.logs = data / "logs"
@@ -117,9 +115,9 @@ class Supervisor:
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
         self.blobs = self._files.blobs
-        self.copies = Copies(data, images, self.instances)
-        self.job_data = JobData(data, images, lambda: self.copies.is_managed)
-        self.volumes = BundleVolumes(data, images, self._list_running)
+        self.unclaimed = UnclaimedVolumes()
+        self.job_data = JobData(data, images, self.unclaimed)
+        self.volumes = BundleVolumes(data, images, self._list_running, self.unclaimed)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
         self._agent_env = dict(os.environ)
@@ -173,9 +171,8 @@ class Supervisor:
         """Adopt a previous agent's instances, and report those that have exited in the meantime."""
         self._instances.mkdir(mode=0o700, parents=True, exist_ok=True)
         await to_thread.run_sync(self.volumes.load)
-        await to_thread.run_sync(self.copies.load)
         paths = sorted(self._instances.iterdir())
-        await to_thread.run_sync(remove_sockets, self.data, [path.name for path in paths])
+        await to_thread.run_sync(remove_sockets, self._data, [path.name for path in paths])
         await to_thread.run_sync(kill_leftover_probes, [path.name for path in paths])
         for path in paths:
             await self._adopt(InstanceDirectory(path))
@@ -333,9 +330,7 @@ class Supervisor:
         """Launch once the job directory is not being written or removed. Slots then launch concurrently."""
         async with self._directory_lock(instance.request.directory_name):
             await self.job_data.prepare(instance.request)
-            await self.copies.open(instance.request, self.orphans)
-            if not self.copies.is_managed:
-                await self.volumes.prepare(instance.request)
+            await self.volumes.prepare(instance.request)
             if not instance.request.slot:
                 return await self._launch(instance, prepared)
         return await self._launch(instance, prepared)
@@ -425,8 +420,6 @@ class Supervisor:
         that does, the server may never have known the job, so its volumes are kept.
         With `volume`, remove that bundle volume instead: `job` is then its replica, and `uid` its ID.
         """
-        if volume and self.copies.is_managed:
-            return Applied()
         if volume:
             problem = await self.volumes.remove(BundleVolume(project, job, volume, uid))
             return Deferred(f'cannot remove the volume "{volume}": {problem}', RETRY_SECONDS) if problem else Applied()
@@ -499,19 +492,11 @@ class Supervisor:
 
         await to_thread.run_sync(record)
 
-    def authorize_path(self, path: str) -> str:
-        """Resolve a directory for backups, which is subject to the rules for a job's mounts. Raises JobRejected."""
-        request = StartRequest("", "", "", "", 0, (), image="helper", container=Container(volumes={"/": path}))
-        try:
-            return self._authorize(request).container.volumes["/"]
-        except JobRejected as rejection:
-            raise JobRejected(rejection.code, rejection.detail.replace("container.volumes", "backup.to", 1)) from None
-
     def _authorize(self, request: StartRequest) -> StartRequest:
         """Check the job's permissions, and resolve its host paths. Raises JobRejected."""
         if not (self._permissions.containers_only and request.container.volumes):
             return authorize(request, self._permissions, (), ())
-        private = [path for path in (self.data, *default_roots(), self._images.find_socket()) if path is not None]
+        private = [path for path in (self._data, *default_roots(), self._images.find_socket()) if path is not None]
         return authorize(request, self._permissions, self._list_running(), private)
 
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
@@ -541,10 +526,7 @@ class Supervisor:
                 await to_thread.run_sync(self._job_directory(request).chmod, 0o777)
             if request.image:
                 endpoint = await self._join_network(instance)
-                paths = await self._list_image_volumes(request)
-                runner_input = self._runner_input(
-                    instance, prepared.secrets, mounts, endpoint, paths - mounts.keys(), has_socket=has_socket
-                )
+                runner_input = self._runner_input(instance, prepared.secrets, mounts, endpoint, has_socket=has_socket)
             elif self._cgroup_root:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             command = as_launched(environment.with_secrets(request, prepared.secrets, self._address)).command
@@ -622,25 +604,17 @@ class Supervisor:
         instance.target = replace(instance.target, private_address=endpoint.address)
         return endpoint
 
-    async def _list_image_volumes(self, request: StartRequest) -> set[str]:
-        """Return the paths of the image's volumes, if the job keeps them. Raises EngineError."""
-        if not request.container.keep_image_volumes:
-            return set()
-        image = self._images.name_for_engine(request.image, request.container.image_digest)
-        return set(await self._images.call(partial(Engine.volumes_of_image, reference=image)))
-
     def _runner_input(
         self,
         instance: JobInstance,
         secrets: Mapping[str, str],
         mounts: Mapping[str, str],
         endpoint: Endpoint | None,
-        image_volumes: Iterable[str],
         *,
         has_socket: bool,
     ) -> str:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
-        request, engine = containers.with_image_volumes(instance.request, image_volumes), self._images.find_socket()
+        request, engine = instance.request, self._images.find_socket()
         if engine is None:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""
@@ -657,7 +631,7 @@ class Supervisor:
             binds=binds,
             own=instance.directory,
             address=self._address,
-            owner=str(self.data),
+            owner=str(self._data),
             cpu_list=instance.pinning.cpu_list,
             endpoint=endpoint,
         )
@@ -666,7 +640,7 @@ class Supervisor:
         return self._jobs / request.directory_name / request.files_version
 
     def _socket(self, request: StartRequest) -> Path:
-        return socket_path(self.data, request.instance, in_container=bool(request.image))
+        return socket_path(self._data, request.instance, in_container=bool(request.image))
 
     def _environment(
         self, request: StartRequest, secrets: Mapping[str, str], node_gpus: Collection[str]
@@ -712,7 +686,7 @@ class Supervisor:
         self._tasks.start_soon(supervised, self._sweep_containers)
 
     async def _sweep_containers(self) -> None:
-        label = f"{containers.OWNER}={self.data}"
+        label = f"{containers.OWNER}={self._data}"
         with suppress(EngineError):  # the sweep is repeated when the engine comes back
             for name in await self._images.call(lambda engine: engine.list_containers(label)):
                 instance = self._table.find(name)
@@ -764,8 +738,6 @@ async def _to_outcome(work: Awaitable[Outcome | None]) -> Outcome:
         return await work or Applied()
     except JobRejected as rejection:
         return Rejected(rejection.code, rejection.detail)
-    except CopyBusy as error:
-        return Deferred(str(error), PREDECESSOR_RETRY_SECONDS, COPY_UNAVAILABLE)
     except EngineError as error:
         return Deferred(str(error), RETRY_SECONDS)
     except OSError as error:

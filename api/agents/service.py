@@ -30,7 +30,6 @@ from rmctl.api.agents.messages import (
     directories_from_wire,
     directories_to_wire,
     hello_of,
-    parse_copies,
     parse_log_tail,
     parse_message,
     parse_notice,
@@ -127,7 +126,7 @@ def follow_servers(
 def forget_command(directory: JobDirectory) -> ForgetJob:
     """Build a Forget command. Its ID depends only on the job, so the agent executes it once even if it is resent."""
     uid = directory.uid
-    return ForgetJob(f"{uid}:forget", uid, directory.project, directory.job, uid)
+    return ForgetJob(f"{uid}:forget", uid, directory.project, directory.job, uid, directory.volume)
 
 
 class AgentService:
@@ -299,7 +298,6 @@ class AgentService:
                     report_seq=hello.report_seq,
                     gone=directories_to_wire(welcomed.stale_directories),
                     epoch=epoch,
-                    manages_volumes=True,
                 )
 
     async def _receive(self, requests: Requests, node: str, stream: _Stream) -> None:
@@ -339,11 +337,11 @@ class AgentService:
                 ack = wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)
                 if up.heartbeat.kept:
                     stale = await self._write(
-                        self._facts.find_stale_directories, node, directories_from_wire(up.heartbeat.kept)
+                        self._facts.find_stale_directories, directories_from_wire(up.heartbeat.kept)
                     )
                     ack.gone.extend(directories_to_wire(stale))
-                if up.heartbeat.HasField("copies"):
-                    await self._write(self._facts.copies, node, parse_copies(up.heartbeat.copies))
+                if up.heartbeat.unclaimed_volumes:
+                    await self._write(self._facts.unclaimed_volumes, node, tuple(up.heartbeat.unclaimed_volumes))
                 if up.heartbeat.HasField("usage"):
                     self._facts.add_samples(node, up.heartbeat.usage.SerializeToString())
                 await self._heartbeats.store(node)

@@ -22,12 +22,10 @@ from typing import Literal
 from pydantic.alias_generators import to_camel
 
 from rmctl.controllers.providers.slot_commands import SlotCommand
-from rmctl.controllers.providers.volume_commands import CopyCommand, VolumeStream
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.quantities import milli
-from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.task_rows import TaskRow
 
@@ -131,9 +129,6 @@ class StartJob(StartRequest):
     login: str = field(default="", repr=False)
     """USER:PASSWORD for the image's registry, if the job has a login secret."""
     files: tuple[File, ...] = ()
-    mounts: Mapping[str, Mount] = field(default_factory=dict)
-    """The copies to mount, by their names in `container.volumes`."""
-    keep_image_volumes: bool = False
 
     @property
     def capacity_milli(self) -> int:
@@ -194,13 +189,14 @@ class StopJob:
 
 @dataclass(frozen=True)
 class ForgetJob:
-    """Remove a deleted job's directory from the node."""
+    """Remove a deleted job's directory from the node, or with `volume`, a deleted bundle volume."""
 
     effect: str
     fingerprint: str
     project: str
     job: str
     job_uid: str
+    volume: str = ""
 
 
 @dataclass(frozen=True)
@@ -231,7 +227,6 @@ class OpenStream:
     request: str = field(repr=False)
     ping_seconds: float
     fingerprint: str = ""
-    volume: VolumeStream | None = None
 
 
 @dataclass(frozen=True)
@@ -322,7 +317,6 @@ Command = (
     | WriteFiles
     | PullImage
     | ReadOutput
-    | CopyCommand
 )
 
 
@@ -338,10 +332,7 @@ def start_command(
     request = effect.request
     values = {slot.name: request[key] for key, slot in _START_FIELDS if key in request or slot.default is MISSING}
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
-    spec, mounts = JobSpec.model_validate(request["spec"]), request.get("mounts", {})
-    # An older agent deletes a bundle volume that it knows under another ID.
-    ids = {name: mounts.get(name, {}).get("firstClaim", claim) for name, claim in spec.volume_ids.items()}
-    values["spec"] = spec.model_copy(update={"volume_ids": ids}) if mounts else spec
+    values["spec"] = JobSpec.model_validate(request["spec"])
     return StartJob(
         effect=effect.id,
         fingerprint=effect.fingerprint,
@@ -349,13 +340,6 @@ def start_command(
         secrets=secrets,
         login=login,
         files=files,
-        mounts={
-            name: Mount(CopyRef(mount["name"], request["project"], mount["volume"], mount["id"]), mount["create"])
-            for name, mount in mounts.items()
-        },
-        keep_image_volumes=spec.persistent_volumes
-        and spec.migration_strategy == "stopThenStart"
-        and effect.kind != "StartSlots",
         **values,
     )
 

@@ -10,6 +10,7 @@ import pytest
 
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.job_data import JobData
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
 from rmctl.resources.records.effect import Applied
 from tests.support import container_engine
@@ -77,12 +78,12 @@ async def test_a_new_job_does_not_get_a_volume_that_outlasted_an_engine_outage(
     link.symlink_to(site.socket)
     new = replace(a_job(world, site, tmp_path), job=old.job)
     assert await run(world, new) == b"found:\n"
-    await JobData(agent.data, ImageManager(f"unix:{link}")).sweep()
+    await JobData(agent.data, ImageManager(f"unix:{link}"), UnclaimedVolumes()).sweep()
     assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"], (
         "the new job's volume must be retained"
     )
 
     link.unlink()
     await forget(world, new)
-    await JobData(agent.data, ImageManager(f"unix:{site.socket}")).sweep()
+    await JobData(agent.data, ImageManager(f"unix:{site.socket}"), UnclaimedVolumes()).sweep()
     assert site.podman("volume", "ls", "--quiet") == ""

@@ -201,7 +201,6 @@ def the_demo() -> dict[str, list[Object]]:
         "schedules": [],
         "webhooks": [],
         "alerts": [],
-        "volumes": [],
         "node-services": [],
     }
 

@@ -20,7 +20,7 @@ from typing import IO
 
 from rmctl.agent.containers.engine import Engine
 from tests.support.container_engine import ENGINE, STORAGE, running_process, wait_for_engine
-from tests.support.fleet import Fleet, Popen, Process
+from tests.support.fleet import COMMAND, Fleet, Popen, Process
 from tests.support.waiting import until
 
 NETWORK_PROGRAMS = ("podman", "netavark", "aardvark-dns", "iptables", "catatonit", "busybox", "root")
@@ -173,7 +173,7 @@ class ContainerFleet(Fleet):
         if args[0] != "agent":
             return super()._spawn(args, stdin, stderr)
         host = self.hosts[args[2]]
-        command = [*host.enter, *self.command, *args, f"--engine=unix:{host.socket}", f"--address={host.address}"]
+        command = [*host.enter, *COMMAND, *args, f"--engine=unix:{host.socket}", f"--address={host.address}"]
         return subprocess.Popen(
             command, env=self.environment, stdin=stdin, stdout=subprocess.PIPE, stderr=stderr, text=True
         )

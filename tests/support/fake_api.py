@@ -27,17 +27,7 @@ from rmctl.store.store import Store
 from tests.support.fake_environment import FakeClock
 
 ROOT = "/apis/rmctl/v1"
-NAMESPACED = (
-    "jobs",
-    "migrations",
-    "bundles",
-    "templates",
-    "reservations",
-    "schedules",
-    "webhooks",
-    "alerts",
-    "volumes",
-)
+NAMESPACED = ("jobs", "migrations", "bundles", "templates", "reservations", "schedules", "webhooks", "alerts")
 
 
 class Request(NamedTuple):

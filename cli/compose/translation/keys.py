@@ -166,9 +166,9 @@ NETWORK: Table = {
     "labels": LABELS,
 }
 VOLUME: Table = {
-    **dict.fromkeys(("name", "external"), CONVERTED),
+    "name": CONVERTED,
     "driver": Unsupported(USE_NODE_STORAGE, ("local",)),
-    "driver_opts": Unsupported(USE_NODE_STORAGE),
+    **dict.fromkeys(("driver_opts", "external"), Unsupported(USE_NODE_STORAGE)),
     "labels": LABELS,
 }
 FILE_SOURCE: Table = {

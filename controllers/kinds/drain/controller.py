@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volume_requests import MoveVolume
 from rmctl.controllers.kinds.drain import jobs, report
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles
@@ -79,7 +78,6 @@ class DrainController:
         return Decision(
             status,
             children=() if phase in DRAIN_ENDS else migrations,
-            changes=() if phase in DRAIN_ENDS or context.late else _volumes_to_move(context),
             events=report.events(resource, status),
             enqueue=_refs_to_enqueue(resource, view, status),
             requeue_after=None if is_finished else POLL_INTERVAL_SECONDS,
@@ -106,14 +104,7 @@ class _ReconcileContext:
         urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # IMMEDIATE only waives `Busy`
         timeout_seconds = self.status.timeout_ms / 1000
         return DrainContext(
-            self.drain.spec,
-            urgency,
-            timeout_seconds,
-            self.view.node,
-            self.view.pool,
-            self.now,
-            self.late,
-            self.view.volume_moves,
+            self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late
         )
 
 
@@ -158,9 +149,8 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     node = context.drain.spec.node
     previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
     obstacles = find_obstacles(context.view.jobs, context.terms)
-    staying = {*obstacles, *(ref for move in context.view.volume_moves for ref in move.jobs)}
     movable = (
-        observed for observed in context.view.jobs if observed.needs_target(node) and observed.ref not in staying
+        observed for observed in context.view.jobs if observed.needs_target(node) and observed.ref not in obstacles
     )
     waiting = sorted(movable, key=lambda observed: observed.active_migration is None)
     targets: Mapping[Ref, MoveTarget] = {}
@@ -193,14 +183,6 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     return tuple(entries), tuple(migrations)
 
 
-def _volumes_to_move(context: _ReconcileContext) -> tuple[MoveVolume, ...]:
-    """Return the moves that can begin, because nothing keeps any of their jobs on the node."""
-    moves = [move for move in context.view.volume_moves if move.volume.node == context.drain.spec.node]
-    idle = [move for move in moves if not move.problem and move.volume.status.operation is None]
-    obstacles = find_obstacles(context.view.jobs, context.terms) if idle else {}
-    return tuple(MoveVolume(move.volume.ref) for move in idle if move.jobs.isdisjoint(obstacles))
-
-
 def _remaining_job(
     context: _ReconcileContext, observed: ObservedJob, target: MoveTarget | None, obstacle: Obstacle | None
 ) -> DrainedJob | Apply:
@@ -218,8 +200,6 @@ def _remaining_job(
         return jobs.entry(observed, "migrating", f"is not on {node}, but holds capacity there for a move")
     if obstacle is not None:
         return jobs.stuck_job(observed, obstacle.reason, obstacle.predicate)
-    if job.spec.active and move is None and (volume_move := context.terms.volume_move_of(job.ref)) is not None:
-        return jobs.entry(observed, "migrating", volume_move.progress)
     no_fit = (
         None
         if target is None or target.node is not None
@@ -294,9 +274,8 @@ def _while_terminating(state: DrainState) -> DrainPhase:
 def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) -> DrainState:
     view, status = context.view, context.status
     node = view.node
-    keep_machine = keeps_machine(context.drain, view)
+    keep_machine = keeps_machine(context.drain, node)
     occupied = any(observed.on_node for observed in view.jobs)
-    occupied |= bool(view.volume_moves) and not (context.late and status.force)
     since = status.terminating_since
     leaving = [
         entry
@@ -305,7 +284,7 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     ]
     return DrainState(
         occupied=occupied or (not keep_machine and bool(view.reservations)),
-        moving=bool(leaving) or any(not move.problem for move in view.volume_moves),
+        moving=bool(leaving),
         timed_out=context.late,
         forced=status.force,
         keep_machine=keep_machine,

@@ -81,8 +81,7 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
 def _data_of_group(job: Job, view: JobView) -> str | None:
     """Return the node that holds a co-located job's volumes, if any."""
     group = (sibling for sibling in view.siblings if sibling.job.spec.role == job.spec.role)
-    stored = (sibling.data_node for sibling in group if sibling.job.spec.job_name in job.spec.co_locate_with)
-    data_nodes = (*(volume.node for volume in view.neighbor_volumes), *stored)
+    data_nodes = (sibling.data_node for sibling in group if sibling.job.spec.job_name in job.spec.co_locate_with)
     return next((node for node in data_nodes if node is not None), None)
 
 

@@ -35,7 +35,6 @@ def start(
     takes_over: bool = False,
     status: JobStatus | None = None,
     leader: Place | None = None,
-    mounts: Document | None = None,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -61,7 +60,6 @@ def start(
         leader_port=None if leader is None else leader.port,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
-    document |= {"mounts": mounts} if mounts else {}
     if values := reference_values(job.spec.peers) | ({} if run is None else {RUN_TIME: request.run_time}):
         document["spec"] = with_values(document["spec"], values)
     return Effect("StartJob", instance.start_key, PROVIDER, document, target=node)

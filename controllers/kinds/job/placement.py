@@ -7,16 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job import (
-    instances,
-    launches,
-    messages,
-    queueing,
-    reservation_wait,
-    running,
-    shared_node,
-    volumes,
-)
+from rmctl.controllers.kinds.job import instances, launches, messages, queueing, reservation_wait, running, shared_node
 from rmctl.controllers.kinds.job.conversions import (
     RECORDED_FIELDS,
     allocation_for,
@@ -127,8 +118,6 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return _let_waiting_jobs_go_first(builder)
     if _primary_goes_first(builder):
         return _wait_for_primary(builder)
-    if (ready := volumes.find_placement_wait(builder)) is not None:
-        return _pending(builder).report(ready, next_reconcile=builder.now + RETRY_SECONDS)
     if (waiting := _wait_for_data(builder)) is not None:
         return waiting
     if (waiting := reservation_wait.wait_for_reservation(builder)) is not None:

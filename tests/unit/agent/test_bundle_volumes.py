@@ -14,6 +14,7 @@ from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.bundle_volumes import BundleVolume, BundleVolumes
 from rmctl.agent.jobs.containers import named_volumes, settings_of
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.start_request import Container, StartRequest
 from tests.support.fake_engine import FakeDocker, served
 from tests.unit.agent.orders import an_order
@@ -44,7 +45,9 @@ class Node(FakeDocker):
         return super().respond(call, path)
 
     def start_agent(self) -> BundleVolumes:
-        volumes = BundleVolumes(self.data, ImageManager(f"unix:{self.data}/engine"), lambda: self.running)
+        volumes = BundleVolumes(
+            self.data, ImageManager(f"unix:{self.data}/engine"), lambda: self.running, UnclaimedVolumes()
+        )
         volumes.load()
         return volumes
 

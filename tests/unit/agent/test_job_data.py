@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.job_data import JobData
+from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.start_request import Container
 from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
@@ -26,7 +27,7 @@ RENAMED = f".deleted-1-{NAME}"
 
 def job_data(data: Path) -> JobData:
     """The JobData of a newly started agent that has no container engine."""
-    return JobData(data, ImageManager("none"))
+    return JobData(data, ImageManager("none"), UnclaimedVolumes())
 
 
 def leave_file(data: Path, name: str = NAME) -> Path:

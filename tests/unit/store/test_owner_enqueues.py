@@ -102,7 +102,6 @@ CHANGED_VALUES: dict[str, Any] = {
     "files_generation": 7,
     "next_node": "n",
     "data_node": "n",
-    "volumes": ("b.primary.data",),
     "shares_replica": True,
     "image_digest": "sha256:7",
     "history_generation": 7,

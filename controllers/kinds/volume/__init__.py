@@ -1,1 +1,0 @@
-"""The volume controller, which alone decides that data may be removed."""
