@@ -40,6 +40,10 @@ class InvalidSpec(JobRejected):
         super().__init__(INVALID_SPEC, detail)
 
 
+class CopyBusy(AgentError):
+    """A volume's copy cannot be used or changed now. The command can be retried."""
+
+
 class DownloadFailed(AgentError):
     """The server did not deliver a blob. The download can be retried."""
 

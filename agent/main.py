@@ -44,11 +44,12 @@ from rmctl.agent.server.identity import TrustStore
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.session import AgentComponents, list_job_directories
+from rmctl.agent.server.session import AgentComponents, list_copies, list_job_directories
 from rmctl.agent.settings import AgentSettings
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, replace
 from rmctl.agent.shim.processes import boot_id
 from rmctl.agent.tasks import supervised
+from rmctl.agent.volumes.helper import find_tools
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.names import label_problem
 from rmctl.resources.quantities import format_milli
@@ -60,6 +61,7 @@ DEVICES_POLL_SECONDS = 2.0
 """How often the devices file is checked for changes."""
 DATA_DIRECTORY_POLL_SECONDS = 2.0
 """How often the agent checks that its data directory still exists."""
+TOOLS_POLL_SECONDS = 10.0
 DATA_DIRECTORY_MISSING = "its agent's data directory {data} is missing"
 MAX_ORPHANS = 10_000
 MAX_JOB_DIRECTORIES = 10_000
@@ -168,6 +170,8 @@ class Agent:
             self._outbox.add_slot_message,
             settings.network_range,
         )
+        self._supervisor.copies.on_change = self._outbox.notify
+        self._tools = sorted(find_tools())
         self._tails = LogShipper(self._supervisor, self._outbox)
         self._commands = CommandExecutor(self._journal, self._supervisor, self._tails, self._images, self._outbox)
         self._epoch = EpochFile(settings.data / "epoch")
@@ -200,12 +204,22 @@ class Agent:
             await watching.start(self._images.watch)
             await watching.start(self._supervisor.blobs.watch, self._read_blob)
             await watching.start(self._commands.streams.run, self._connection.dial_for_stream, lambda: self._credential)
+            await watching.start(self._commands.copies.run, self._commands.streams.connect)
+            watching.start_soon(supervised, self._watch_tools)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             watching.start_soon(supervised, self._supervisor.networks.watch)
             space = self._settings.log_space_mib * 1024 * 1024
             watching.start_soon(supervised, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()
+
+    async def _watch_tools(self) -> None:
+        """Report when restic or rsync is installed or removed."""
+        while True:
+            await anyio.sleep(TOOLS_POLL_SECONDS)
+            if self._tools != (tools := sorted(find_tools())):
+                self._tools = tools
+                self._connection.reconnect()
 
     async def _watch_directory(self) -> None:
         """Report when the data directory is removed or replaced, and when it is restored."""
@@ -281,6 +295,7 @@ class Agent:
         del self._inventory.drivers[self._permanent_drivers :]
         if self._images.version:
             self._inventory.drivers.add(id="container", version=self._images.version, kinds=["image"])
+            self._inventory.drivers.extend(wire.Driver(id=name, version=VERSION) for name in self._tools)
         instances, self._postponed_exits = list_instances(self._supervisor, self._outbox.add_slot_message)
         return wire.Hello(
             node=self._settings.node,
@@ -294,6 +309,7 @@ class Agent:
             report_seq=self._journal.last_report,
             kept=list_job_directories(self._supervisor)[:MAX_JOB_DIRECTORIES],
             epoch=self._epoch.get(),
+            copies=list_copies(self._supervisor),
             orphans=sorted(self._supervisor.orphans)[:MAX_ORPHANS],
         )
 

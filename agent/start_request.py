@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from rmctl.agent.container_options import ContainerOptions, options_from_document, options_from_wire
 from rmctl.agent.errors import InvalidSpec
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
     INTERACTIVE,
     TOO_OLD_FOR_BATCH,
@@ -22,6 +23,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.container_options import check_host_name
+from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.images import DIGEST, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
@@ -63,6 +65,9 @@ class Container:
     bundle_volumes: Mapping[str, str] = field(default_factory=dict)
     """The IDs of the named volumes that belong to the job's replica, by name."""
     loopback_ports: tuple[str, ...] = ()
+    mounts: Mapping[str, Mount] = field(default_factory=dict)
+    """The copies of the named volumes. An older server sends none."""
+    keep_image_volumes: bool = False
 
     def address_of(self, port: str, node_address: str) -> str:
         """Return the address on which a host port, such as `8101/tcp`, is published."""
@@ -184,7 +189,8 @@ def _field_to_document(value: object) -> object:
 
 def _without_unused(value: Probe | Container) -> Document:
     """Return the fields, except for unused ones that version 0.1 agents do not recognize."""
-    defaults, newer = asdict(type(value)()), ("options", "loopback_ports", "bundle_volumes", "timeout_seconds")
+    defaults = asdict(type(value)())
+    newer = ("options", "loopback_ports", "bundle_volumes", "timeout_seconds", "mounts", "keep_image_volumes")
     return {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
 
 
@@ -206,7 +212,8 @@ def from_document(document: Document) -> StartRequest:
     stored = document.get("container", {})
     options = options_from_document(stored.get("options", {}))
     container_lists = {name: tuple(stored.get(name, ())) for name in ("entrypoint", "loopback_ports")}
-    container = Container(**(stored | container_lists | {"options": options}))
+    mounts = {name: Mount(CopyRef(**it["copy"]), it["create"]) for name, it in stored.get("mounts", {}).items()}
+    container = Container(**(stored | container_lists | {"options": options, "mounts": mounts}))
     network = _stored_network(document.get("private_network"))
     return StartRequest(**(document | probes | lists | {"container": container, "private_network": network}))
 
@@ -256,6 +263,8 @@ def from_wire(start: wire.Start) -> StartRequest:
             options_from_wire(start.container.options),
             dict(start.container.bundle_volumes),
             tuple(start.container.loopback_ports),
+            _mounts(start.container),
+            start.container.keep_image_volumes,
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,
@@ -271,6 +280,13 @@ def from_wire(start: wire.Start) -> StartRequest:
     if start.run_as:
         raise InvalidSpec("runAs: this node can only run jobs as the agent's user")
     return request
+
+
+def _mounts(container: wire.Container) -> dict[str, Mount]:
+    try:
+        return {name: Mount(ref_from_wire(mount.copy), mount.create) for name, mount in container.mounts.items()}
+    except ValueError as error:
+        raise InvalidSpec(f"container.mounts: {error}") from error
 
 
 def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:

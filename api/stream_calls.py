@@ -13,6 +13,25 @@ from grpc import aio
 from rmctl.resources import streams
 
 SERVICE = "rmctl.agent.v1.Streams"
+PULL_TICKET = "pull:"
+"""With the ID of a pending FillCopy effect, this is the ticket for a stream from the source of that move."""
+SMALL_FRAME_BYTES = 4096
+BURST_SECONDS = 0.05
+
+
+class RateLimit:
+    """Shares a rate among streams, in arrival order; 0 is unlimited. Small frames, like keystrokes, never wait."""
+
+    def __init__(self, bytes_per_second: float) -> None:
+        self._rate = bytes_per_second
+        self._free_at = 0.0
+
+    def reserve(self, size: int, now: float) -> float:
+        """Return how many seconds a frame must wait."""
+        if not self._rate or size < SMALL_FRAME_BYTES:
+            return 0.0
+        self._free_at = max(self._free_at, now - BURST_SECONDS) + size / self._rate
+        return max(0.0, self._free_at - now)
 
 
 class Disconnected(Exception):
@@ -45,6 +64,12 @@ class AgentCall:
             self.is_writing = True
             await _translated(self._call.write(message))
             self.is_writing = False
+
+    async def ping(self, seconds: float) -> None:
+        """Send pings until cancelled."""
+        while True:
+            await anyio.sleep(seconds)
+            await self.write(streams.Frame(streams.Channel.PING).encode())
 
 
 def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded: bool = False) -> AgentCall:

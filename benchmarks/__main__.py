@@ -29,6 +29,7 @@ SUITES = (
     "whole",
     "schedulers",
     "streams",
+    "volumes",
     "cost",
 )
 

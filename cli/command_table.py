@@ -41,7 +41,8 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "restart": Verb("rmctl.cli.commands.lifecycle", "restart", "restart bundles or jobs"),
         "scale": Verb("rmctl.cli.commands.changes.scale", "scale", "change the number of jobs of an entry"),
         "promote": Verb("rmctl.cli.commands.promote", "promote", "continue a paused or halted rollout"),
-        "migrate": Verb("rmctl.cli.commands.migrate", "migrate", "move a job to another node"),
+        "migrate": Verb("rmctl.cli.commands.migrate", "migrate", "move a job or volume to another node"),
+        "volume": Verb("rmctl.cli.commands.volume", "app", "back up, restore, export, import or adopt a volume"),
         "migration": Verb("rmctl.cli.commands.migrate", "app", "abort a job's migration"),
     },
     "nodes": {

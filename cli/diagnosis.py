@@ -133,6 +133,10 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
     versions: dict[str, str] = facts.get("agents") or {}
     if not versions:
         return
+    for program, purpose in (("restic", "backed up or restored"), ("rsync", "moved")):
+        if lacking := facts.get("programsMissing", {}).get(program):
+            names = abridged(lacking, MAX_NAMED_AGENTS)
+            yield Finding("warn", program, f"not installed on {names}, so volumes cannot be {purpose} there")
     server = str(facts["version"])
     outdated = [f"{node} ({version or 'unknown'})" for node, version in versions.items() if is_older(version, server)]
     if not outdated:

@@ -43,11 +43,8 @@ def node_lost_command(node: str) -> str:
 
 
 def starting_over(node: str) -> str:
-    """Describe a start without the data on `node`. A node that was abandoned earlier, and returned, has older data."""
-    return (
-        f"is starting over: its data was on {node}, which was abandoned. "
-        "Its volumes will be empty, unless it returns to a node that still has an old copy"
-    )
+    """Describe a start without the data on `node`."""
+    return f"is starting over with empty volumes: its data was on {node}, which was abandoned"
 
 
 def missing_secret(field: str, project: str, secret: str, key: str) -> str:

@@ -17,6 +17,7 @@ from rmctl.controllers.kinds.reservation.controller import ReservationController
 from rmctl.controllers.kinds.schedule import ScheduleController
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.kinds.template import TemplateController
+from rmctl.controllers.kinds.volume.controller import VolumeController
 from rmctl.controllers.kinds.webhook import WebhookController
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.watches import ControllerWatches
@@ -29,6 +30,7 @@ CONTROLLERS: tuple[Controller[Any, Any], ...] = (
     TemplateController(),
     BundleController(),
     JobController(),
+    VolumeController(),
     MigrationController(),
     ReservationController(),
     ScheduleController(),

@@ -98,10 +98,10 @@ def schedulable(request: Request, node: NodeView, context: PlanContext) -> str |
     """Reject the node if it has a NoSchedule reason that the request does not tolerate, and report the first one.
 
     Any request may use a node that is dedicated to the request's tenant. A whole-node lease is blocked only by a drain,
-    or by a dedication to another tenant. A node service is blocked only if the node is unusable.
+    or by a dedication to another tenant. A node service, or a job that resumes, is blocked only by an unusable node.
     """
     for reason in node.no_schedule:
-        if request.service and reason not in UNUSABLE:
+        if (request.service or request.resumes) and reason not in UNUSABLE:
             continue
         if request.lease and reason != DRAINING and not reason.startswith(DEDICATED):
             continue

@@ -104,6 +104,8 @@ class Request:
     """
     service: bool = False
     """True for a node service's job, which runs on the `pin` node even if that node accepts no other jobs."""
+    resumes: bool = False
+    """True if the job was only paused for its data, and so may return to the `pin` node on the same terms."""
     holders: frozenset[str] = frozenset()
     """The names under which a reservation can be held for this job: PROJECT/BUNDLE and PROJECT/BUNDLE.ROLE.JOB."""
     want: DeviceRequest | None = field(init=False, repr=False, compare=False)

@@ -2,26 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated
 
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone, next_time
-from rmctl.resources.model import Count, Frozen, Number, Text, quoted
+from rmctl.resources.model import Count, Frozen, Number, Text
+from rmctl.resources.records.copies import check_repository
 
-GOOD_TAG = "good"
-"""Marks a snapshot once every step has succeeded. restic also saves snapshots that are incomplete."""
 OVERDUE = "BackupOverdue"
-REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
-
-
-def check_repository(text: str) -> str:
-    """Return the location unchanged, or raise ValueError. Other restic backends can run arbitrary commands."""
-    if not REPOSITORY.fullmatch(text):
-        forms = "an absolute path, s3:https://HOST/BUCKET or sftp:USER@HOST:PATH"
-        raise ValueError(f"{quoted(text)} is not a backup location; expected {forms}")
-    return text
 
 
 class BackupSchedule(Frozen):

@@ -7,6 +7,9 @@ from rmctl.resources.selectors import KEY, VALUE
 
 SYSTEM = "rmctl/"
 """The prefix of system labels. Callers may send them back unchanged, but cannot set or modify them."""
+BUNDLE_LABEL = "rmctl/bundle"
+USES_VOLUMES = "rmctl/uses-volumes"
+"""Set on jobs that mount a volume with `use`."""
 SCHEDULE_LABEL = "rmctl/schedule"
 """Set on cron jobs."""
 USES_OTHERS = "rmctl/uses-others"

@@ -18,6 +18,8 @@ STORED_NAMES_HEADER = "Rmctl-Stored-Kinds"
 """The HTTP header with which a client says that the kind in its URL is already the stored name."""
 TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,126}", re.ASCII)
 """The syntax of event, condition and effect types, and of finalizers."""
+VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
+VOLUME_RULE = "expected NAME, BUNDLE/NAME, BUNDLE/ROLE/NAME or BUNDLE/ROLE/JOB/NAME, using a-z, 0-9, - and _"
 MAX_LABEL = 63
 LABEL_RULE = "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*", re.ASCII)
@@ -45,6 +47,7 @@ BUILT_IN_KINDS = (
     KindName("migration", "migrations", ("mig",), order=45),
     KindName("bundle", "bundles", ("bd",), order=50),
     KindName("job", "jobs", ("jb",), order=60),
+    KindName("volume", "volumes", ("vol",), order=62),
     KindName("reservation", "reservations", ("rsv",), order=65),
     KindName("template", "templates", ("tpl",), order=70),
     KindName("schedule", "schedules", order=80),
@@ -100,6 +103,14 @@ def job_key(name: str) -> JobKey | None:
     return None
 
 
+def volume_name(name: str) -> str | None:
+    """Return a volume's stored name, such as `shop.primary.pg` for `shop/pg`. Returns None if the name is invalid."""
+    *owner, last = name.split("/" if "/" in name else ".")
+    owner += ROLES[:1] if len(owner) == 1 else ()
+    is_valid = VOLUME.fullmatch(last) and not any(map(label_problem, owner))
+    return ".".join((*owner, last)) if is_valid and (not owner or (len(owner) <= 3 and owner[1] in ROLES)) else None
+
+
 def key_problem(key: str) -> str | None:
     """Return why the string is not a valid key for a custom resource, or None if it is valid."""
     if not 0 < len(key) <= MAX_KEY:
@@ -128,11 +139,15 @@ def display_ref(kind: str, name: str) -> str:
 
 
 def to_display_name(kind: str, name: str) -> str:
+    if kind == "volume":
+        return name.replace(".", "/")
     return job_display_name(name) if kind == "job" else name
 
 
 def from_display_name(kind: str, name: str) -> str:
-    """Return the stored form of a name. Only a job's display name differs from it."""
+    """Return the stored form of a name. Only the display names of jobs and volumes differ from it."""
+    if kind == "volume":
+        return volume_name(name) or name
     key = job_key(name) if kind == "job" else None
     return key.wire if key else name
 

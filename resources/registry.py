@@ -26,6 +26,7 @@ from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, Rese
 from rmctl.resources.kinds.schedule import Schedule, ScheduleSpec, ScheduleStatus
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.kinds.template import Template, TemplateSpec, TemplateStatus
+from rmctl.resources.kinds.volume import Volume, VolumeSpec, VolumeStatus
 from rmctl.resources.kinds.webhook import Webhook, WebhookSpec, WebhookStatus
 from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX, bundle_of
 
@@ -58,6 +59,7 @@ KINDS: tuple[Kind, ...] = (
         omits_final_revision=True,
         owner_of=bundle_of,
     ),
+    Kind.of("volume", Volume, VolumeSpec, VolumeStatus),
     Kind.of("reservation", Reservation, ReservationSpec, ReservationStatus),
     Kind.of("migration", Migration, MigrationSpec, MigrationStatus, one_shot=True),
     Kind.of("template", Template, TemplateSpec, TemplateStatus),

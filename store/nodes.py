@@ -21,7 +21,7 @@ from rmctl.resources.records.agent_report import Driver, Instance, Inventory, Lo
 from rmctl.resources.values import changed
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams
+from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams, volume_copies
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import NodeReported
 
@@ -32,7 +32,7 @@ KEEP_ENDED = 5
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """JSON keys for the timeouts agreed with the agent, which are stored in the inventory column."""
-OPTIONAL_FACTS = ("epoch", "mismatch")
+OPTIONAL_FACTS = ("epoch", "mismatch", "reports_copies")
 """Facts that are also stored in the inventory column, if they are set."""
 
 _put_facts = insert(node_facts)
@@ -171,6 +171,7 @@ def drop_facts(tx: Tx, node: str) -> None:
     tx.write(delete(node_facts).where(node_facts.c.node == node))
     tx.write(delete(instances).where(instances.c.node == node))
     tx.write(delete(node_samples).where(node_samples.c.node == node))
+    tx.write(delete(volume_copies).where(volume_copies.c.node == node))
     tx.write(delete(streams).where(streams.c.node == node))
 
 

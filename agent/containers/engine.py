@@ -173,10 +173,13 @@ class Engine:
 
     def list_containers(self, label: str) -> tuple[str, ...]:
         """Return the names of running and exited containers with the label (`KEY=VALUE`). Raises EngineError."""
-        query = {"all": "1", "filters": json.dumps({"label": [label]})}
+        return self._list_containers({"label": [label]})
+
+    def _list_containers(self, filters: Mapping[str, list[str]], ignored_states: Sequence[str] = ()) -> tuple[str, ...]:
+        containers = self._request_json("GET", "/containers/json", {"all": "1", "filters": json.dumps(filters)})
         try:
             return tuple(
-                container["Names"][0].lstrip("/") for container in self._request_json("GET", "/containers/json", query)
+                found["Names"][0].lstrip("/") for found in containers if found.get("State") not in ignored_states
             )
         except (LookupError, AttributeError, TypeError) as error:
             raise EngineUnreachable(f"{self._path} returned an invalid container list") from error
@@ -188,6 +191,18 @@ class Engine:
             return tuple(volume["Name"] for volume in response["Volumes"] or ())
         except (LookupError, TypeError) as error:
             raise EngineUnreachable(f"{self._path} returned an invalid volume list") from error
+
+    def describe_volumes(self) -> dict[str, Mapping[str, str]]:
+        """Return the labels of every volume, by name. Raises EngineError."""
+        response = self._request_json("GET", "/volumes")
+        try:
+            return {volume["Name"]: volume.get("Labels") or {} for volume in response["Volumes"] or ()}
+        except (LookupError, TypeError) as error:
+            raise EngineUnreachable(f"{self._path} returned an invalid volume list") from error
+
+    def list_volume_users(self, name: str) -> tuple[str, ...]:
+        """Return the names of the containers that mount a volume and have not exited. Raises EngineError."""
+        return self._list_containers({"volume": [name]}, ignored_states=("exited", "stopped", "dead"))
 
     def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
         """Create a volume if it does not exist. Raises EngineError."""
@@ -508,6 +523,13 @@ class Engine:
     def user_of_image(self, reference: str) -> str:
         """Return the image's default user; empty for root. Raises EngineError."""
         return _user(self._request_json("GET", f"/images/{reference}/json"))
+
+    def volumes_of_image(self, reference: str) -> tuple[str, ...]:
+        """Return the paths that an image declares with `VOLUME`. Raises EngineError."""
+        match self._request_json("GET", f"/images/{reference}/json"):
+            case {"Config": {"Volumes": dict(paths)}}:
+                return tuple(paths)
+        return ()
 
     def signal_container(self, name: str, number: int) -> None:
         """Send a signal to a container's main process. Raises EngineError, for example if it is not running."""

@@ -23,6 +23,7 @@ from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.start_request import Applied, Deferred
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto.translate import MAX_IMAGES
+from rmctl.resources.records.effect import PULL_REFUSED
 from rmctl.resources.records.images import digest_of, name_of, short_reference
 
 LIST_INTERVAL_SECONDS = 60.0
@@ -37,7 +38,7 @@ PERMANENT_FAILURE_RETRY_SECONDS = 300.0
 BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Retry delays after transient failures, by consecutive failure count. The last value repeats."""
 MAX_CONCURRENT_PULLS = 2
-PULL_FAILED, PULL_REFUSED = "PULL_FAILED", "PULL_REFUSED"
+PULL_FAILED = "PULL_FAILED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
 T = TypeVar("T")
 log = structlog.get_logger()

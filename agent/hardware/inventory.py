@@ -57,6 +57,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
             wire.Driver(id="container-options", version=VERSION),
             wire.Driver(id="env-references", version=VERSION),
             wire.Driver(id="streams", version=VERSION),
+            wire.Driver(id="volumes", version=VERSION),
         ],
     )
 

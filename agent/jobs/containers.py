@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import json
 import math
-from collections.abc import Mapping, Sequence
+import posixpath
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from rmctl.agent.container_options import ContainerOptions
 from rmctl.agent.containers.addresses import Endpoint, mac_address_of
 from rmctl.agent.containers.runner import LOG_BYTES, MIB
-from rmctl.agent.jobs.bundle_volumes import bundle_volumes_of
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
@@ -19,6 +21,7 @@ from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.container_options import HOST_GATEWAY, SIGNALS, mount_point
+from rmctl.resources.records.copies import SHARED, legacy_name
 from rmctl.resources.records.images import JOB_DIRECTORY, split_mode
 
 CODE = """\
@@ -37,6 +40,8 @@ FAST_ARP_EXPIRY = {
 """With these, a container notices its gateway's new MAC address within seconds instead of about a minute."""
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 """Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
+IMAGE_VOLUME = "IMAGE-"
+"""Begins the name of a volume that stands in for an image's `VOLUME`. Names in a spec are lowercase."""
 
 
 def runner_input(
@@ -68,8 +73,7 @@ def runner_input(
             "exited": str(own.path / SELF_CONTAINED),
             "secrets": [env[name] for name in request.referenced_secrets],
             "volumes": {
-                **{volume_name(request, name): labels for name in named_volumes(request)},
-                **{volume.engine_name: {OWNER: owner} for volume in bundle_volumes_of(request).values()},
+                name: labels if f".{IMAGE_VOLUME}" in name else {OWNER: owner} for name in engine_volumes(request)
             },
             "container": {
                 **settings_of(request, env, binds, address, cpu_list, endpoint),
@@ -80,16 +84,26 @@ def runner_input(
     )
 
 
-def named_volumes(request: StartRequest) -> list[str]:
-    """Return the names of the volumes that belong to the job, and are removed with it."""
-    sources = (split_mode(source)[0] for source in request.container.volumes.values())
-    return [name for name in sources if not name.startswith("/") and name not in request.container.bundle_volumes]
+def engine_volumes(request: StartRequest) -> list[str]:
+    sources = (source for source in request.container.volumes.values() if not source.startswith("/"))
+    return [volume_name(request, split_mode(source)[0]) for source in sources]
+
+
+def with_image_volumes(request: StartRequest, paths: Iterable[str]) -> StartRequest:
+    """Give the job a volume for each of its image's `VOLUME` paths at which it mounts nothing else."""
+    container = request.container
+    taken = {*map(posixpath.normpath, (*container.volumes, *container.options.tmpfs)), JOB_DIRECTORY}
+    free = {posixpath.normpath(f"/{path.lstrip('/')}") for path in paths if ":" not in path} - taken
+    added = {path: IMAGE_VOLUME + hashlib.sha256(path.encode()).hexdigest()[:12] for path in sorted(free)}
+    return replace(request, container=replace(container, volumes={**container.volumes, **added}))
 
 
 def volume_name(request: StartRequest, name: str) -> str:
     """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
-    shared = bundle_volumes_of(request).get(name)
-    return f"{request.directory_name}.{name}" if shared is None else shared.engine_name
+    if name in request.container.mounts:
+        return request.container.mounts[name].copy.name
+    owner = f"{request.job.rpartition('.')[0]}.{SHARED}" if name in request.container.bundle_volumes else request.job
+    return legacy_name(request.project, owner, name)
 
 
 def settings_of(

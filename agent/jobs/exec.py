@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from fcntl import F_SETPIPE_SZ, fcntl
 from tty import setraw
+from typing import Protocol
 
 import anyio
 from anyio import to_thread
@@ -31,6 +32,14 @@ MAX_OUTPUT_BYTES = 512 * 1024
 MAX_TIMEOUT_SECONDS = 600.0
 DRAIN_BYTES = 1024 * 1024
 """The most that a pipe can hold. After the command's exit, anything more comes from a daemon that it left behind."""
+
+
+class Ends(Protocol):
+    """A command's input and outputs."""
+
+    async def receive(self) -> bytes: ...
+
+    async def send(self, data: bytes, channel: Channel) -> None: ...
 
 
 class _Buffers:
@@ -56,7 +65,7 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
     """Run a command, and return the beginning of its output with secrets masked."""
     seconds = min(max(command.timeout_seconds, 0.1), MAX_TIMEOUT_SECONDS)
     buffers = _Buffers(command.input)
-    ended = await _run(instance, Exec(tuple(command.argv), timeout_seconds=seconds), buffers)
+    ended = await run(instance, Exec(tuple(command.argv), timeout_seconds=seconds), buffers)
     output, error = (instance.mask.apply(bytes(data)) for data in buffers.outputs.values())
     return wire.Executed(**ended._asdict(), output=output, error=error, truncated=buffers.truncated)
 
@@ -64,7 +73,7 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
 async def run_command(stream: Stream, request: Exec) -> Exit:
     """The handler for `exec` streams."""
     instance = stream.running()
-    ended = await (_run_main if request.main else _run)(instance, request, stream)
+    ended = await (_run_main if request.main else run)(instance, request, stream)
     if (ended.signal or ended.code > 128) and instance.facts.state in ("stopping", "exited"):
         await stream.warn(f"the job was stopped while {request.command[0]} was running")
     return ended
@@ -85,14 +94,14 @@ async def _run_main(instance: JobInstance, request: Exec, stream: Stream) -> Exi
         except OSError as error:
             raise StreamError(507, "InsufficientStorage", f"cannot record the start: {error.strerror}") from None
         await instance.await_container()
-        status = await _run(instance, request._replace(command=command), stream)
+        status = await run(instance, request._replace(command=command), stream)
         await attachment.record_exit(status.code, status.signal)
         return status
     finally:
         attachment.end()
 
 
-async def _run(instance: JobInstance, request: Exec, stream: Stream | _Buffers) -> Exit:
+async def run(instance: JobInstance, request: Exec, stream: Ends) -> Exit:
     """Run a command until it exits or times out, then kill all processes in its session."""
     if instance.target.missing:
         await stream.send(f"rmctl: warning: {instance.target.missing_warning}\n".encode(), Channel.ERROR)

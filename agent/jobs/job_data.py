@@ -1,16 +1,12 @@
-"""Removes a deleted job's directory and volumes at the supervisor's request.
+"""Removes a deleted job's directory, and the volumes of its image, at the supervisor's request.
 
-Both are named after the job, so a new job with the same name could inherit the leftovers of a failed removal. These
-paths in the agent's data directory prevent that, even across restarts:
-
-    jobs/.deleted-N-NAME   a deleted job's directory, renamed while it awaits removal
-    deleted-volumes/NAME   exists until the volumes are removed, and blocks jobs with that name from using volumes
+Both are named after the job, so a new job with the same name does not start until they are out of its way. A directory
+that awaits removal is renamed to `jobs/.deleted-N-NAME`.
 """
 
 from __future__ import annotations
 
 import itertools
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -23,8 +19,6 @@ from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
 from rmctl.agent.jobs import containers, directories
-from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
-from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, sync_directory
 from rmctl.agent.start_request import StartRequest
 
 RETRY_SECONDS = 60.0
@@ -37,13 +31,11 @@ log = structlog.get_logger()
 class JobData:
     """Removes job data from the agent's data directory, `data`. Jobs are identified by their directory names."""
 
-    def __init__(self, data: Path, images: ImageManager, unclaimed: UnclaimedVolumes) -> None:
-        self._unclaimed = unclaimed
+    def __init__(self, data: Path, images: ImageManager) -> None:
         self._jobs = data / "jobs"
-        self._deleted_volumes = data / "deleted-volumes"
         self._images = images
-        self._unreleased: dict[str, tuple[bool, bool]] = {}
-        """The `has_volumes` and `keep_volumes` flags of each deleted job whose data still occupies its name.
+        self._unreleased: dict[str, bool] = {}
+        """The `has_volumes` flag of each deleted job whose data still occupies its name.
 
         This is not persisted, because a restarted agent reports these jobs again.
         """
@@ -54,15 +46,13 @@ class JobData:
         """Return the jobs that have a directory on this node, excluding those being removed."""
         return [path.name for path in _list(self._jobs) if not path.name.startswith(DELETED_PREFIX)]
 
-    async def remove(self, name: str, *, has_volumes: bool, keep_volumes: bool = False) -> str:
+    async def remove(self, name: str, *, has_volumes: bool) -> str:
         """Remove a deleted job's data. Failures are logged, and `watch` retries them.
 
         Returns the error message if a new job could still reach the data, in which case `prepare` blocks that job.
-        `has_volumes` means that the job may have volumes even if no engine is currently responding.
-        With `keep_volumes`, only the directory is removed, and the next job with this name inherits the volumes.
         """
         async with self._lock(name):
-            self._unreleased[name] = has_volumes, keep_volumes
+            self._unreleased[name] = has_volumes
         return await self._try_to_release(name)
 
     async def prepare(self, request: StartRequest) -> None:
@@ -71,8 +61,6 @@ class JobData:
         async with self._lock(name):
             try:
                 await self._release(name)
-                if containers.named_volumes(request):
-                    await self._remove_marked_volumes(name)
             except EngineError as error:
                 raise EngineError(f"cannot remove the volumes of a deleted job with the same name: {error}") from error
             except OSError as error:
@@ -92,12 +80,6 @@ class JobData:
         """Try each unfinished removal once."""
         for name in list(self._unreleased):
             await self._try_to_release(name)
-        for marker in await to_thread.run_sync(_list, self._deleted_volumes):
-            try:
-                async with self._lock(marker.name):
-                    await self._remove_marked_volumes(marker.name)
-            except EngineError as error:
-                _log_failure("volumes", marker.name, error)
         for path in await to_thread.run_sync(_list, self._jobs):
             if path.name.startswith(DELETED_PREFIX):
                 await self._try_to_remove_directory(path)
@@ -106,38 +88,25 @@ class JobData:
         try:
             async with self._lock(name):
                 renamed = await self._release(name)
-        except OSError as error:
-            _log_failure("directory", name, error)
+        except (EngineError, OSError) as error:
+            _log_failure("directory" if isinstance(error, OSError) else "volumes", name, error)
             return str(error)
         if renamed is not None:
             await self._try_to_remove_directory(renamed)
         return ""
 
     async def _release(self, name: str) -> Path | None:
-        """Free the name if a deleted job's data still uses it, and return the directory's new path. Raises OSError.
+        """Free the name if a deleted job's data still uses it, and return the directory's new path.
 
         The directory is renamed last, so that after a crash the agent still finds it and reports the job again.
         """
         if name not in self._unreleased:
             return None
-        has_volumes, keep_volumes = self._unreleased[name]
-        if keep_volumes:
-            with suppress(EngineError):
-                self._unclaimed.add(*await self._images.call(partial(_list_volumes, name=name)))
-        elif has_volumes or self._images.version:
-            try:
-                await self._images.call(partial(_remove_volumes, name=name))
-            except EngineError as error:
-                _log_failure("volumes", name, error)
-                await to_thread.run_sync(self._mark_volumes, name)
+        if self._unreleased[name]:
+            await self._images.call(partial(_remove_image_volumes, name=name))
         renamed = await to_thread.run_sync(self._rename_directory, name)
         del self._unreleased[name]
         return renamed
-
-    def _mark_volumes(self, name: str) -> None:
-        self._deleted_volumes.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-        (self._deleted_volumes / name).touch(PRIVATE_FILE)
-        sync_directory(self._deleted_volumes)
 
     def _rename_directory(self, name: str) -> Path | None:
         """Rename within the same parent. Moving a directory needs write access to it, which a container can revoke."""
@@ -146,13 +115,6 @@ class JobData:
             return (self._jobs / name).rename(next(path for path in paths if not path.exists()))
         except FileNotFoundError:
             return None
-
-    async def _remove_marked_volumes(self, name: str) -> None:
-        marker = self._deleted_volumes / name
-        if marker.exists():
-            await self._images.call(partial(_remove_volumes, name=name))
-            marker.unlink()
-            await to_thread.run_sync(sync_directory, marker.parent)  # a resurrected marker would delete new volumes
 
     async def _try_to_remove_directory(self, path: Path) -> None:
         try:
@@ -174,13 +136,10 @@ class JobData:
         return self._locks.setdefault(name, anyio.Lock(fast_acquire=True))
 
 
-def _list_volumes(engine: Engine, name: str) -> tuple[str, ...]:
-    return engine.list_volumes(f"{containers.JOB}={name}")
-
-
-def _remove_volumes(engine: Engine, name: str) -> None:
-    for volume in _list_volumes(engine, name):
-        engine.remove_volume(volume)
+def _remove_image_volumes(engine: Engine, name: str) -> None:
+    for volume in engine.list_volumes(f"{containers.JOB}={name}"):
+        if f".{containers.IMAGE_VOLUME}" in volume:
+            engine.remove_volume(volume)
 
 
 def _log_failure(part: str, name: str, error: Exception) -> None:

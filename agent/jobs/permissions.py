@@ -38,14 +38,24 @@ def authorize(
     _check_privileges(request, permissions)
     volumes = dict(request.container.volumes)
     for path, source, mode in _host_mounts(request):
-        real = Path(os.path.realpath(source))
-        share = _find_share(source, real, permissions.shares)
-        if permissions.containers_only:
-            _check_private(source, real, share, private)
-            _check_nesting(source, real, mode, alive)
-        _ensure_mountable(source, real, share)
-        volumes[path] = f"{real}{mode}"
+        try:
+            volumes[path] = resolve_path(source, mode, permissions, alive, private) + mode
+        except JobRejected as rejection:
+            raise _not_shared(f"container.volumes: {rejection.detail}") from None
     return replace(request, container=replace(request.container, volumes=volumes))
+
+
+def resolve_path(
+    source: str, mode: str, permissions: Permissions, alive: Sequence[StartRequest], private: Sequence[Path]
+) -> str:
+    """Return the real path of a directory that may be mounted, after creating it if necessary. Raises JobRejected."""
+    real = Path(os.path.realpath(source))
+    share = _find_share(source, real, permissions.shares)
+    if permissions.containers_only:
+        _check_private(source, real, share, private)
+        _check_nesting(source, real, mode, alive)
+    _ensure_mountable(source, real, share)
+    return str(real)
 
 
 def _check_privileges(request: StartRequest, permissions: Permissions) -> None:
@@ -113,4 +123,4 @@ def _ensure_mountable(source: str, real: Path, share: Path) -> None:
 
 
 def _not_shared(problem: str) -> JobRejected:
-    return JobRejected(NOT_SHARED, f"container.volumes: {problem}")
+    return JobRejected(NOT_SHARED, problem)

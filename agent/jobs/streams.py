@@ -43,6 +43,10 @@ class Stream:
         self._is_input_closed = not data
         return data
 
+    async def copy_input(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        while data := await self.receive():
+            await write(data)
+
     async def send(self, data: bytes, channel: Channel = Channel.OUTPUT) -> None:
         """Send output of any size. Blocks while the client is not reading."""
         for frame in split(channel, data):

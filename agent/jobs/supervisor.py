@@ -17,13 +17,13 @@ from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.addresses import DEFAULT_RANGE, Endpoint
 from rmctl.agent.containers.engine import Engine, EngineError
-from rmctl.agent.containers.images import PULL_REFUSED, ImageManager, ImageRequest
-from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, JobRejected
+from rmctl.agent.containers.images import ImageManager, ImageRequest
+from rmctl.agent.errors import DIRECTORY_GONE, NOT_PREPARED, PORT_TAKEN, CopyBusy, JobRejected
 from rmctl.agent.hardware.cpus import list_allowed_cpus
 from rmctl.agent.jobs import admission, containers, directories, environment, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import initial_facts, read_instance
-from rmctl.agent.jobs.bundle_volumes import BundleVolume, BundleVolumes
+from rmctl.agent.jobs.copies import Copies
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.fork_client import ForkClient
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
@@ -37,7 +37,7 @@ from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.networks import PrivateNetworks
 from rmctl.agent.jobs.orphans import find_instances, kill_leftover_probes, stop_orphans
-from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize
+from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize, resolve_path
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
@@ -45,7 +45,6 @@ from rmctl.agent.jobs.program_check import find_problem
 from rmctl.agent.jobs.secret_memory import default_roots
 from rmctl.agent.jobs.shared_files import version_of
 from rmctl.agent.jobs.slot import Send, SlotInstance
-from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.agent.jobs.usage import UsageSampler
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, boottime
@@ -61,7 +60,8 @@ from rmctl.agent.start_request import (
 )
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, NO_RUNTIME, STOPPED_FIRST, UNSUPPORTED
+from rmctl.resources.records.copies import COPY_UNAVAILABLE
+from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, NO_RUNTIME, PULL_REFUSED, STOPPED_FIRST, UNSUPPORTED
 from rmctl.resources.records.exits import SUPERSEDED, ExitCause
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
 from rmctl.resources.records.task_report import TaskBatch
@@ -98,13 +98,13 @@ class Supervisor:
         send: Send = lambda _message: None,
         network_range: IPv4Network = DEFAULT_RANGE,
     ) -> None:
-        self._data = data
+        self.data = data
         self._instances = data / "instances"
         self._jobs = data / "jobs"
         self.logs = data / "logs"
         self.fence = data / "fence"
         self._key = masking.load_key(data)
-        self._node = node
+        self.node = node
         self._address = address
         self._resources = resources
         self._list_gpus = list_gpus
@@ -115,9 +115,8 @@ class Supervisor:
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
         self.blobs = self._files.blobs
-        self.unclaimed = UnclaimedVolumes()
-        self.job_data = JobData(data, images, self.unclaimed)
-        self.volumes = BundleVolumes(data, images, self._list_running, self.unclaimed)
+        self.copies = Copies(data, images, self.instances)
+        self.job_data = JobData(data, images)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
         self._agent_env = dict(os.environ)
@@ -170,9 +169,9 @@ class Supervisor:
     async def adopt(self) -> None:
         """Adopt a previous agent's instances, and report those that have exited in the meantime."""
         self._instances.mkdir(mode=0o700, parents=True, exist_ok=True)
-        await to_thread.run_sync(self.volumes.load)
+        await to_thread.run_sync(self.copies.load)
         paths = sorted(self._instances.iterdir())
-        await to_thread.run_sync(remove_sockets, self._data, [path.name for path in paths])
+        await to_thread.run_sync(remove_sockets, self.data, [path.name for path in paths])
         await to_thread.run_sync(kill_leftover_probes, [path.name for path in paths])
         for path in paths:
             await self._adopt(InstanceDirectory(path))
@@ -186,7 +185,7 @@ class Supervisor:
         await to_thread.run_sync(cgroups.sweep, self._cgroup_root, self.alive() | self.orphans)
 
     async def _adopt(self, directory: InstanceDirectory) -> None:
-        stored = await to_thread.run_sync(read_instance, directory, self._node)
+        stored = await to_thread.run_sync(read_instance, directory, self.node)
         if stored is None:
             log.info("removed an instance that was never started", instance=directory.path.name)
             await to_thread.run_sync(directory.remove)
@@ -292,7 +291,7 @@ class Supervisor:
             InstanceDirectory(self._instances / request.instance),
             LaunchContext(prepared.env, Mask(prepared.secrets_to_mask(request).values())),
         )
-        instance = self._new_instance(request, directory, initial_facts(request, self._node), context)
+        instance = self._new_instance(request, directory, initial_facts(request, self.node), context)
         self._table.add(instance)
         return instance
 
@@ -330,7 +329,7 @@ class Supervisor:
         """Launch once the job directory is not being written or removed. Slots then launch concurrently."""
         async with self._directory_lock(instance.request.directory_name):
             await self.job_data.prepare(instance.request)
-            await self.volumes.prepare(instance.request)
+            await self.copies.open(instance.request, self.orphans)
             if not instance.request.slot:
                 return await self._launch(instance, prepared)
         return await self._launch(instance, prepared)
@@ -355,7 +354,7 @@ class Supervisor:
         instance = self._table.find(instance_id)
         if instance is None or instance.watched or instance.ended.is_set() or instance_id in self._prepared:
             return
-        stored = await to_thread.run_sync(read_instance, instance.directory, self._node)
+        stored = await to_thread.run_sync(read_instance, instance.directory, self.node)
         if stored is None:
             await self._discard(instance, "internalError", problem)
             return
@@ -413,16 +412,12 @@ class Supervisor:
             names.update(self.job_data.list_names())
         return [(*job_of(name), uid) for name in sorted(names) for uid in sorted(self._table.owners(name)) or [""]]
 
-    async def forget(self, project: str, job: str, uid: str, volume: str = "") -> Applied | Deferred:
+    async def forget(self, project: str, job: str, uid: str) -> Applied | Deferred:
         """Remove a deleted job's data once its instances have exited, unless a newer job is already using it.
 
         The instances are removed last, because they identify the data as belonging to the deleted job. Without one
-        that does, the server may never have known the job, so its volumes are kept.
-        With `volume`, remove that bundle volume instead: `job` is then its replica, and `uid` its ID.
+        that does, the server may never have known the job, so its image's volumes are kept.
         """
-        if volume:
-            problem = await self.volumes.remove(BundleVolume(project, job, volume, uid))
-            return Deferred(f'cannot remove the volume "{volume}": {problem}', RETRY_SECONDS) if problem else Applied()
         name = directory_name(project or "default", job)
         deleted = [
             instance
@@ -435,11 +430,8 @@ class Supervisor:
             await instance.ended.wait()
         async with self._directory_lock(name):
             if set(self._table.in_directory(name)) <= set(deleted):
-                problem = await self.job_data.remove(
-                    name,
-                    has_volumes=any(instance.request.image for instance in deleted),
-                    keep_volumes=not any(instance.owner for instance in deleted),
-                )
+                has_volumes = any(each.owner and each.request.container.keep_image_volumes for each in deleted)
+                problem = await self.job_data.remove(name, has_volumes=has_volumes)
                 if problem:
                     return Deferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)
                 await to_thread.run_sync(logs.mark_deleted, self.logs / name)
@@ -480,7 +472,6 @@ class Supervisor:
         for instance in self.instances():
             if instance.owner in lost:
                 await instance.disown()
-        await self.volumes.disown(lost)
 
     async def acknowledge_exits(self, instance_ids: Iterable[str]) -> None:
         """Record that the server has stored these instances' exits."""
@@ -492,12 +483,18 @@ class Supervisor:
 
         await to_thread.run_sync(record)
 
+    def authorize_path(self, path: str) -> str:
+        """Resolve a directory for backups, which is subject to the rules for a job's mounts. Raises JobRejected."""
+        return resolve_path(path, "", self._permissions, self._list_running(), self._private_paths())
+
     def _authorize(self, request: StartRequest) -> StartRequest:
         """Check the job's permissions, and resolve its host paths. Raises JobRejected."""
         if not (self._permissions.containers_only and request.container.volumes):
             return authorize(request, self._permissions, (), ())
-        private = [path for path in (self._data, *default_roots(), self._images.find_socket()) if path is not None]
-        return authorize(request, self._permissions, self._list_running(), private)
+        return authorize(request, self._permissions, self._list_running(), self._private_paths())
+
+    def _private_paths(self) -> list[Path]:
+        return [path for path in (self.data, *default_roots(), self._images.find_socket()) if path is not None]
 
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
@@ -526,7 +523,10 @@ class Supervisor:
                 await to_thread.run_sync(self._job_directory(request).chmod, 0o777)
             if request.image:
                 endpoint = await self._join_network(instance)
-                runner_input = self._runner_input(instance, prepared.secrets, mounts, endpoint, has_socket=has_socket)
+                paths = await self._list_image_volumes(request)
+                runner_input = self._runner_input(
+                    instance, prepared.secrets, mounts, endpoint, paths - mounts.keys(), has_socket=has_socket
+                )
             elif self._cgroup_root:
                 group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             command = as_launched(environment.with_secrets(request, prepared.secrets, self._address)).command
@@ -604,17 +604,25 @@ class Supervisor:
         instance.target = replace(instance.target, private_address=endpoint.address)
         return endpoint
 
+    async def _list_image_volumes(self, request: StartRequest) -> set[str]:
+        """Return the paths of the image's volumes, if the job keeps them. Raises EngineError."""
+        if not request.container.keep_image_volumes:
+            return set()
+        image = self._images.name_for_engine(request.image, request.container.image_digest)
+        return set(await self._images.call(partial(Engine.volumes_of_image, reference=image)))
+
     def _runner_input(
         self,
         instance: JobInstance,
         secrets: Mapping[str, str],
         mounts: Mapping[str, str],
         endpoint: Endpoint | None,
+        image_volumes: Iterable[str],
         *,
         has_socket: bool,
     ) -> str:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
-        request, engine = instance.request, self._images.find_socket()
+        request, engine = containers.with_image_volumes(instance.request, image_volumes), self._images.find_socket()
         if engine is None:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""
@@ -631,7 +639,7 @@ class Supervisor:
             binds=binds,
             own=instance.directory,
             address=self._address,
-            owner=str(self._data),
+            owner=str(self.data),
             cpu_list=instance.pinning.cpu_list,
             endpoint=endpoint,
         )
@@ -640,7 +648,7 @@ class Supervisor:
         return self._jobs / request.directory_name / request.files_version
 
     def _socket(self, request: StartRequest) -> Path:
-        return socket_path(self._data, request.instance, in_container=bool(request.image))
+        return socket_path(self.data, request.instance, in_container=bool(request.image))
 
     def _environment(
         self, request: StartRequest, secrets: Mapping[str, str], node_gpus: Collection[str]
@@ -686,7 +694,7 @@ class Supervisor:
         self._tasks.start_soon(supervised, self._sweep_containers)
 
     async def _sweep_containers(self) -> None:
-        label = f"{containers.OWNER}={self._data}"
+        label = f"{containers.OWNER}={self.data}"
         with suppress(EngineError):  # the sweep is repeated when the engine comes back
             for name in await self._images.call(lambda engine: engine.list_containers(label)):
                 instance = self._table.find(name)
@@ -738,6 +746,8 @@ async def _to_outcome(work: Awaitable[Outcome | None]) -> Outcome:
         return await work or Applied()
     except JobRejected as rejection:
         return Rejected(rejection.code, rejection.detail)
+    except CopyBusy as error:
+        return Deferred(str(error), PREDECESSOR_RETRY_SECONDS, COPY_UNAVAILABLE)
     except EngineError as error:
         return Deferred(str(error), RETRY_SECONDS)
     except OSError as error:

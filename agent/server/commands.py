@@ -37,6 +37,7 @@ from rmctl.agent.start_request import (
     files_from_wire,
     from_wire,
 )
+from rmctl.agent.volumes.operations import CopyOperations
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, STOPPED_FIRST, UNSUPPORTED
@@ -54,7 +55,8 @@ class CommandExecutor:
         self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager, outbox: Outbox
     ) -> None:
         self._slots = SlotCommands(supervisor, outbox)
-        self.streams = StreamDispatcher(supervisor)
+        self.copies = CopyOperations(supervisor, images)
+        self.streams = StreamDispatcher(supervisor, self.copies)
         self._journal = journal
         self._supervisor = supervisor
         self._tails = tails
@@ -73,7 +75,7 @@ class CommandExecutor:
         """Execute a command after all earlier commands for the same instance have finished.
 
         Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
-        numbered, so their order does not matter. Pull, Check, ReadOutput and stream commands are not journaled.
+        numbered, so their order does not matter. Pull, Check, ReadOutput, copy and stream commands are not journaled.
 
         `is_connected` returns True if the command's stream is still open. Once it has closed, no instance is started,
         because a newer Hello may already have reported the instance as missing.
@@ -84,6 +86,8 @@ class CommandExecutor:
             return _result(command.effect_id, self.streams.open(command.open_stream))
         if command.WhichOneof("action") == "close_stream":
             return _result(command.effect_id, self.streams.close(command.close_stream.ticket))
+        if command.WhichOneof("action") == "copy":
+            return _result(command.effect_id, await self.copies.execute(command.effect_id, command.copy))
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
@@ -186,10 +190,10 @@ class CommandExecutor:
                     await self._tails.ship(instance)
                 return Applied()
             case "forget":
-                directory = command.forget.folder
-                return await self._supervisor.forget(
-                    directory.project, directory.job, directory.job_uid, directory.volume
-                )
+                folder = command.forget.folder
+                if folder.volume:  # only a server that predates the volume kind sends this
+                    return Rejected(UNSUPPORTED, "this agent removes a volume only for a newer server")
+                return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
             case other:
                 return _unsupported(other or "(unknown type)")
 

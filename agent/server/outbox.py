@@ -44,26 +44,26 @@ class Outbox:
             await self._journal.add_report(body)
         except OSError as error:
             log.warning("cannot write a report to the journal; sending it anyway", instance=facts.id, error=str(error))
-        self._notify()
+        self.notify()
 
     def add_result(self, result: wire.Result) -> None:
         self._results.append(result)
-        self._notify()
+        self.notify()
 
     def add_tail(self, tail: wire.LogTail) -> None:
         self._tails.append(tail)
-        self._notify()
+        self.notify()
 
     def add_slot_message(self, message: wire.Up) -> None:
         """Queue a slot's progress or task outputs."""
         kind = message.WhichOneof("message") or ""
         self._slot_messages[kind, getattr(message, kind).instance_id] = message
-        self._notify()
+        self.notify()
 
     def add_notice(self, notice: wire.Notice) -> None:
         """Queue a notice, which is resent until it is acknowledged or replaced by a later one."""
         self._notice, self._notice_sent = notice, False
-        self._notify()
+        self.notify()
 
     def acknowledge_notice(self, notice: wire.Notice) -> None:
         if self._notice == notice:
@@ -78,7 +78,7 @@ class Outbox:
         self._notice_sent = False
         self._results.clear()
         self._tails.clear()
-        self._notify()
+        self.notify()
 
     def take(self) -> Iterator[wire.Up]:
         """Yield the pending messages: the notice, log tails, progress, reports, and the results that depend on them."""
@@ -101,7 +101,8 @@ class Outbox:
         await self._added.wait()
         self._added = anyio.Event()
 
-    def _notify(self) -> None:
+    def notify(self) -> None:
+        """Wake up the sender."""
         self._added.set()
 
 

@@ -26,6 +26,7 @@ from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.copies import copies_to_wire
 
 if TYPE_CHECKING:
     from grpc.aio import StreamStreamCall
@@ -71,6 +72,8 @@ class Session:
         self._welcomed = anyio.Event()
         self._heartbeats = Heartbeats(boottime())
         self._reported_images = tuple(hello.inventory.images)
+        self._reported_copies = hello.copies if hello.HasField("copies") else None
+        self._copies_version = parts.supervisor.copies.version
         self._notice: tuple[int, wire.Notice] | None = None
         """The sequence number of the heartbeat that follows the last notice sent, and that notice.
 
@@ -120,17 +123,20 @@ class Session:
         await self._welcomed.wait()
         seq, due = 0, boottime()
         while True:
-            if boottime() >= due:
+            messages = list(self._parts.outbox.take())  # first, so that a result follows the copies that it changed
+            copies = self._changed_copies()
+            if boottime() >= due or copies is not None:
                 seq, due = seq + 1, boottime() + until_heartbeat(self._welcome.heartbeat_seconds, time.time())
                 self._heartbeats.send(seq, boottime())
                 removable = self._parts.images.removable
-                heartbeat = wire.Heartbeat(seq=seq, images=self._changed_images(), removable_images=removable)
+                heartbeat = wire.Heartbeat(
+                    seq=seq, images=self._changed_images(), removable_images=removable, copies=copies
+                )
                 if (usage := self._parts.supervisor.usage.take()) is not None:
                     heartbeat.usage.CopyFrom(usage)
                 heartbeat.kept.extend(self._directories_to_check())
-                heartbeat.unclaimed_volumes.extend(self._parts.supervisor.unclaimed.take())
                 await write(wire.Up(heartbeat=heartbeat))
-            for message in self._parts.outbox.take():
+            for message in messages:
                 await write(message)
                 if message.HasField("notice"):
                     self._notice = seq + 1, message.notice
@@ -144,6 +150,17 @@ class Session:
             return None
         self._reported_images = images
         return wire.Images(references=images)
+
+    def _changed_copies(self) -> wire.Copies | None:
+        """Return the node's copies if they have changed since this connection last reported them."""
+        copies = self._parts.supervisor.copies
+        if copies.version == self._copies_version:
+            return None
+        self._copies_version, current = copies.version, list_copies(self._parts.supervisor)
+        if current == self._reported_copies:
+            return None
+        self._reported_copies = current
+        return current
 
     def _directories_to_check(self) -> list[wire.JobFolder]:
         """Return the next batch of job directories to verify, to recover from a missed Forget or a failed removal."""
@@ -215,15 +232,8 @@ class Session:
         self._welcomed.set()
 
     def _forget(self, gone: Iterable[wire.JobFolder]) -> None:
-        for directory in gone:
-            self._work.start_soon(
-                supervised,
-                self._parts.supervisor.forget,
-                directory.project,
-                directory.job,
-                directory.job_uid,
-                directory.volume,
-            )
+        for folder in gone:
+            self._work.start_soon(supervised, self._parts.supervisor.forget, folder.project, folder.job, folder.job_uid)
 
     async def _stop_orphans(self, instances: frozenset[str]) -> None:
         """Stop instances whose directory was lost. The next Hello reports their exit implicitly, by omitting them."""
@@ -273,13 +283,12 @@ class Session:
 
 def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:
     directories = supervisor.list_job_directories()
-    return [
-        *(wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in directories),
-        *(
-            wire.JobFolder(project=volume.project, job=volume.replica, job_uid=volume.id, volume=volume.name)
-            for volume in supervisor.volumes.list_all()
-        ),
-    ]
+    return [wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in directories]
+
+
+def list_copies(supervisor: Supervisor) -> wire.Copies | None:
+    copies = supervisor.copies.list_all()
+    return None if copies is None else copies_to_wire(copies)
 
 
 def until_heartbeat(interval: float, now: float) -> float:

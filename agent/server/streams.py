@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -19,11 +20,12 @@ from rmctl.agent.jobs.streams import Stream
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.start_request import Applied, Outcome, Rejected
 from rmctl.agent.tasks import supervised
+from rmctl.agent.volumes.operations import CopyOperations
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.stream_calls import AgentCall, Disconnected, attach
 from rmctl.resources import streams
 from rmctl.resources.records.effect import UNSUPPORTED
-from rmctl.resources.streams import Channel, Exit, Frame, Malformed, StreamError, StreamRequest
+from rmctl.resources.streams import Exit, Frame, Malformed, StreamError, StreamRequest
 
 Handler = Callable[[Stream, Any], Awaitable[Exit | None]]
 HANDLERS: Mapping[type[StreamRequest], Handler] = {
@@ -32,6 +34,7 @@ HANDLERS: Mapping[type[StreamRequest], Handler] = {
     streams.Write: copying.write,
     streams.Connect: tunnel.connect,
 }
+Request = StreamRequest | wire.VolumeStream
 Dial = Callable[[], Awaitable[aio.Channel]]
 
 log = structlog.get_logger()
@@ -40,7 +43,8 @@ log = structlog.get_logger()
 class StreamDispatcher:
     """Each stream has its own connection, so it delays no heartbeat and survives the agent's reconnects."""
 
-    def __init__(self, supervisor: Supervisor) -> None:
+    def __init__(self, supervisor: Supervisor, copies: CopyOperations) -> None:
+        self._copies = copies
         self._supervisor = supervisor
         self._scopes: dict[str, anyio.CancelScope] = {}
 
@@ -53,7 +57,7 @@ class StreamDispatcher:
 
     def open(self, opened: wire.OpenStream) -> Outcome:
         try:
-            request = streams.parse_request(json.loads(opened.request))
+            request = opened.volume if opened.HasField("volume") else streams.parse_request(json.loads(opened.request))
         except Malformed as error:  # the server has accepted it, so it is newer than this agent
             return Rejected(UNSUPPORTED, error.message)
         self._scopes[opened.ticket] = anyio.CancelScope()
@@ -65,30 +69,36 @@ class StreamDispatcher:
             self._scopes[ticket].cancel()
         return Applied()
 
-    async def _attach(self, opened: wire.OpenStream, request: StreamRequest) -> None:
+    @asynccontextmanager
+    async def connect(self, ticket: str) -> AsyncIterator[AgentCall]:
+        async with await self._dial() as channel:
+            yield attach(channel, ticket, self._credential())
+
+    async def _attach(self, opened: wire.OpenStream, request: Request) -> None:
         try:
             with self._scopes[opened.ticket]:
-                async with await self._dial() as channel:
-                    await self._serve(attach(channel, opened.ticket, self._credential()), opened, request)
+                async with self.connect(opened.ticket) as call:
+                    await self._serve(call, opened, request)
         except* (Disconnected, Malformed, OSError, JoinRejected) as errors:
             if reason := str(root_cause(errors)):
                 log.info("a stream broke", instance=opened.instance_id, reason=reason)
         finally:
             del self._scopes[opened.ticket]
 
-    async def _serve(self, call: AgentCall, opened: wire.OpenStream, request: StreamRequest) -> None:
+    async def _serve(self, call: AgentCall, opened: wire.OpenStream, request: Request) -> None:
         """Raises Disconnected when the server ends the call, which it does once it has read the status."""
         stream = Stream(self._supervisor, opened, lambda frame: call.write(frame.encode()))
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(_receive, call, stream)
-            tasks.start_soon(_ping, call, opened.ping_seconds or streams.PING_SECONDS)
-            status = await _handle(stream, request)
+            tasks.start_soon(call.ping, opened.ping_seconds or streams.PING_SECONDS)
+            handler = self._copies.serve if isinstance(request, wire.VolumeStream) else HANDLERS[type(request)]
+            status = await _handle(handler, stream, request)
             await call.write(streams.status_frame(status).encode())
 
 
-async def _handle(stream: Stream, request: StreamRequest) -> Exit | StreamError:
+async def _handle(handler: Handler, stream: Stream, request: Request) -> Exit | StreamError:
     try:
-        return await HANDLERS[type(request)](stream, request) or Exit()
+        return await handler(stream, request) or Exit()
     except Exception as error:
         cause = root_cause(error)
         if isinstance(cause, Disconnected):
@@ -105,12 +115,6 @@ async def _receive(call: AgentCall, stream: Stream) -> None:
     while True:
         message = await call.read()
         await stream.deliver(Frame(streams.channel_of(message, streams.FROM_CLIENT), message[streams.HEADER.size :]))
-
-
-async def _ping(call: AgentCall, seconds: float) -> None:
-    while True:
-        await anyio.sleep(seconds)
-        await call.write(Frame(Channel.PING).encode())
 
 
 async def _abandon(_problem: str) -> None:

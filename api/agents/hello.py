@@ -11,7 +11,7 @@ from rmctl.api.agents.instances import Ownership, enqueue_job, ownership_of, put
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
-from rmctl.api.agents.volumes import is_deleted
+from rmctl.api.agents.volumes import forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import restart_audit
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
@@ -76,6 +76,7 @@ class Welcomed:
     """The UIDs of existing jobs that have a directory on the node."""
     heartbeat_seconds: float = Disconnect().heartbeat_interval_seconds
     """The longest interval between heartbeats that the node's pool allows."""
+    forgets_volumes: bool = False
 
 
 @dataclass(frozen=True)
@@ -121,6 +122,8 @@ def accept_hello(
     pool = resources.by_name(tx, Pool, node.spec.pool)
     limits = pool.spec.disconnect if pool else Disconnect()
     _store_facts(tx, hello, None if identity.joined else before, limits, epoch)
+    if hello.copies is not None:
+        store_copies(tx, hello.node, hello.copies)
     restarted = before is not None and before.boot_id != hello.boot_id
     allocations = ledger.list_job_allocations(tx, hello.node)
     missing = NODE_RESTARTED if restarted else FORGOTTEN
@@ -132,12 +135,12 @@ def accept_hello(
     is_current = unchanged and node.status.phase == "running" and not unheard.is_marked(node.status.conditions)
     queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if is_current else 0.0))
     existing_jobs, stale_directories = _partition_directories(tx, hello.directories, allocations)
+    is_old = forgets_volumes(tx, hello.node, hello.inventory)
+    stale_directories = () if is_old else stale_directories
     held = pauses.find_hold(tx) is not None
     if epoch.number:
         restart_audit.record_leftovers(
-            tx,
-            hello.node,
-            [(directory.project, directory.job) for directory in stale_directories if not directory.volume],
+            tx, hello.node, [(directory.project, directory.job) for directory in stale_directories]
         )
     return Welcomed(
         fence_seconds=limits.fence_seconds,
@@ -147,6 +150,7 @@ def accept_hello(
         stale_directories=() if held else stale_directories,
         existing_jobs=existing_jobs,
         heartbeat_seconds=limits.heartbeat_interval_seconds,
+        forgets_volumes=is_old,
     )
 
 
@@ -164,6 +168,7 @@ def _announce_restore(tx: Tx, hello: Hello) -> Restored:
     allocations = ledger.list_job_allocations(tx, hello.node)
     running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
     _, lost = _partition_directories(tx, hello.directories, allocations)
+    lost += tuple(directory for directory in hello.directories if directory.volume)  # so that no new ID deletes one
     return Restored(
         instances=tuple(sorted(running | {allocation.instance for allocation in allocations if allocation.instance})),
         lost_jobs=tuple(directory.uid for directory in lost if directory.uid),
@@ -280,16 +285,11 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
 def _partition_directories(
     tx: Tx, directories: Iterable[JobDirectory], allocations: Iterable[JobAllocation]
 ) -> tuple[tuple[str, ...], tuple[JobDirectory, ...]]:
-    """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs.
-
-    Bundle volumes that have been deleted are included in the latter.
-    """
+    """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs."""
     existing_jobs, stale = [], []
     uids_on_node = {(allocation.project, allocation.job): allocation.uid for allocation in allocations}
     for directory in directories:
         if directory.volume:
-            if is_deleted(tx, directory):
-                stale.append(directory)
             continue
         uid = uids_on_node.get((directory.project, directory.job)) or resource_rows.find_uid(
             tx, Ref("job", directory.job, directory.project)

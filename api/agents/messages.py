@@ -8,7 +8,9 @@ from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
 
+from rmctl.api.agents.volume_messages import copy_command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.copies import copies_from_wire, mounts_to_wire
 from rmctl.api.proto.slots import batch_to_wire, outputs_from_wire, progress_from_wire
 from rmctl.api.proto.translate import (
     INTERACTIVE,
@@ -38,6 +40,7 @@ from rmctl.controllers.providers.agent_commands import (
     WriteFiles,
 )
 from rmctl.controllers.providers.slot_commands import SlotCommand
+from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job import JobSpec
@@ -46,6 +49,7 @@ from rmctl.resources.kinds.job_gang import gang_variables
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import JobKey, capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
+from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.records.task_rows import SLOT_KEY
@@ -69,7 +73,7 @@ class Malformed(Exception):
 class JobDirectory:
     """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it.
 
-    With `volume`, it is that bundle volume of a replica (BUNDLE.ROLE) instead, and `uid` is the volume's ID.
+    An older agent also lists its bundle volumes: `job` is then BUNDLE.ROLE, and `uid` is the ID of `volume`.
     """
 
     project: str
@@ -103,6 +107,8 @@ class Hello:
     """The last epoch that the agent has seen, with an empty store ID if there was none. None for older agents."""
     progress: Mapping[str, SlotProgress] = field(default_factory=dict)
     """The progress of the instances that are slots, keyed by instance ID."""
+    copies: tuple[CopyReport, ...] | None = None
+    """All copies of volumes on the node. None if the agent is too old to list them, or its engine is down."""
 
 
 def parse_message(data: bytes) -> wire.Up:
@@ -149,6 +155,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
             uptime=message.uptime_ms / 1000,
             epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,
+            copies=copies_from_wire(message.copies) if message.HasField("copies") else None,
             progress={
                 instance.instance_id: progress_from_wire(instance.progress, now=now)
                 for instance in message.instances
@@ -168,8 +175,7 @@ def directories_from_wire(directories: Sequence[wire.JobFolder]) -> tuple[JobDir
 
 def directories_to_wire(directories: Iterable[JobDirectory]) -> list[wire.JobFolder]:
     return [
-        wire.JobFolder(project=directory.project, job=directory.job, job_uid=directory.uid, volume=directory.volume)
-        for directory in directories
+        wire.JobFolder(project=directory.project, job=directory.job, job_uid=directory.uid) for directory in directories
     ]
 
 
@@ -187,6 +193,13 @@ def parse_progress(message: wire.SlotProgress, now: float) -> SlotProgress:
         return progress_from_wire(message, now=now)
     except ValueError as error:
         raise Malformed(str(error)) from error
+
+
+def parse_copies(message: wire.Copies) -> tuple[CopyReport, ...]:
+    try:
+        return copies_from_wire(message)
+    except ValueError as error:
+        raise Malformed(f"heartbeat.{error}") from error
 
 
 def parse_outputs(message: wire.TaskOutputs) -> tuple[TaskOutput, ...]:
@@ -290,8 +303,10 @@ def command_to_wire(command: Command) -> wire.Command:
             message.stop.instance_id = instance
             if grace is not None:
                 message.stop.grace_seconds = grace
-        case ForgetJob(project=project, job=job, job_uid=uid, volume=volume):
-            message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid, volume=volume))
+        case ForgetJob(project=project, job=job, job_uid=uid):
+            message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid))
+        case CopyCommand():
+            message.copy.CopyFrom(copy_command_to_wire(command))
         case ExecJob():
             message.exec.instance_id = command.instance
             message.exec.argv.extend(command.argv)
@@ -425,6 +440,8 @@ def _container(command: StartJob) -> wire.Container:
         entrypoint=container.entrypoint or (),
         volumes=container.volumes,
         bundle_volumes=spec.volume_ids,
+        mounts=mounts_to_wire(command.mounts),
+        keep_image_volumes=command.keep_image_volumes,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         loopback_ports=spec.requirements.loopback_ports,
         login=command.login,

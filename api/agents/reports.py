@@ -14,14 +14,15 @@ from rmctl.api.agents import slots
 from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
 from rmctl.api.agents.instances import check_ownership, ownership_of, put_newer
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
-from rmctl.api.agents.volumes import list_deleted_volumes
+from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
+from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
@@ -70,7 +71,7 @@ class AgentFacts:
     """Stores what agents report, and enqueues the affected jobs and nodes.
 
     The gRPC service calls it from worker threads. Every method blocks until its write is durable, so an acknowledged
-    report survives a crash. `forget` is called for each node that still has a deleted directory or volume.
+    report survives a crash. `forget` is called for each node that still has a deleted job's directory.
     """
 
     def __init__(
@@ -85,6 +86,8 @@ class AgentFacts:
         self._job_directories = JobDirectories()
         self._duplicates = DuplicateAgents()
         self._unresponsive: set[str] = set()
+        self._old_nodes: set[str] = set()
+        """The nodes that must not be told to forget a job that may have had volumes."""
         self._strays: dict[str, tuple[Instance, ...]] = {}
         self._samples: deque[tuple[str, bytes]] = deque()
         store.subscribe(self._on_commit)
@@ -105,6 +108,7 @@ class AgentFacts:
         if isinstance(result, Welcomed):
             if self._duplicates.connected(hello.node, now):
                 self._store.write_all([lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT)])
+            (self._old_nodes.add if result.forgets_volumes else self._old_nodes.discard)(hello.node)
             self._strays[hello.node] = result.strays
             deleted = {directory.uid for directory in result.stale_directories}
             self._job_directories.add(hello.node, *({i.uid for i in hello.instances} - deleted), *result.existing_jobs)
@@ -168,11 +172,8 @@ class AgentFacts:
         """Store the node's current images, and retry the pull effects that may have completed."""
         self._store.write(lambda tx: _store_images(tx, node, references))
 
-    def unclaimed_volumes(self, node: str, names: Sequence[str]) -> None:
-        """Warn that the node has volumes that no job or bundle in this database owns."""
-        message = f"keeps volumes that this database does not know: {', '.join(names)[:1000]}"
-        advice = "apply their bundles to reuse them, or remove them with the node's container engine"
-        self._store.write(lambda tx: warn(tx, node, "UnclaimedVolumes", f"{message}; {advice}"))
+    def copies(self, node: str, reports: Sequence[CopyReport]) -> None:
+        self._store.write(lambda tx: store_copies(tx, node, reports))
 
     def find_unneeded_images(self, references: tuple[str, ...]) -> tuple[str, ...]:
         """Return the references and bare digests that no job or template uses.
@@ -188,10 +189,10 @@ class AgentFacts:
             reference for reference in references if not needed & {reference, digest_of(reference) or reference}
         )
 
-    def find_stale_directories(self, directories: Sequence[JobDirectory]) -> tuple[JobDirectory, ...]:
+    def find_stale_directories(self, node: str, directories: Sequence[JobDirectory]) -> tuple[JobDirectory, ...]:
         """Return the directories that belong to deleted jobs."""
         with self._store.read() as tx:
-            return find_stale_directories(tx, directories)
+            return () if node in self._old_nodes else find_stale_directories(tx, directories)
 
     def retry_effects(self, names: Sequence[str]) -> list[BaseException | None]:
         """Retry the effects that are waiting for these nodes or have an unknown outcome. Return each node's error."""
@@ -207,16 +208,12 @@ class AgentFacts:
         for written in notifications_of(notifications, ResourceWritten):
             if isinstance(written.resource, Node):
                 self._track_unresponsive(written.resource)
-            elif isinstance(written.before, Bundle) and isinstance(written.resource, Bundle):
-                for node, volume in list_deleted_volumes(written.before, written.resource):
-                    self._forget(node, volume)
         for deleted in notifications_of(notifications, ResourceDeleted):
             ref = deleted.resource.ref
             for node in self._job_directories.remove(deleted.resource.uid):
-                self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
-            if isinstance(deleted.resource, Bundle):
-                for node, volume in list_deleted_volumes(deleted.resource, None):
-                    self._forget(node, volume)
+                had_volumes = isinstance(deleted.resource, Job) and deleted.resource.status.volumes
+                if not (had_volumes and node in self._old_nodes):
+                    self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
 
     def _track_unresponsive(self, node: Resource[Any, Any]) -> None:
         if node.status.phase in UNRESPONSIVE_PHASES:

@@ -30,6 +30,7 @@ from rmctl.api.agents.messages import (
     directories_from_wire,
     directories_to_wire,
     hello_of,
+    parse_copies,
     parse_log_tail,
     parse_message,
     parse_notice,
@@ -126,7 +127,7 @@ def follow_servers(
 def forget_command(directory: JobDirectory) -> ForgetJob:
     """Build a Forget command. Its ID depends only on the job, so the agent executes it once even if it is resent."""
     uid = directory.uid
-    return ForgetJob(f"{uid}:forget", uid, directory.project, directory.job, uid, directory.volume)
+    return ForgetJob(f"{uid}:forget", uid, directory.project, directory.job, uid)
 
 
 class AgentService:
@@ -337,11 +338,11 @@ class AgentService:
                 ack = wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)
                 if up.heartbeat.kept:
                     stale = await self._write(
-                        self._facts.find_stale_directories, directories_from_wire(up.heartbeat.kept)
+                        self._facts.find_stale_directories, node, directories_from_wire(up.heartbeat.kept)
                     )
                     ack.gone.extend(directories_to_wire(stale))
-                if up.heartbeat.unclaimed_volumes:
-                    await self._write(self._facts.unclaimed_volumes, node, tuple(up.heartbeat.unclaimed_volumes))
+                if up.heartbeat.HasField("copies"):
+                    await self._write(self._facts.copies, node, parse_copies(up.heartbeat.copies))
                 if up.heartbeat.HasField("usage"):
                     self._facts.add_samples(node, up.heartbeat.usage.SerializeToString())
                 await self._heartbeats.store(node)

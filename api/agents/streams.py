@@ -16,11 +16,15 @@ from anyio import to_thread
 from grpc import aio
 
 from rmctl.api.agents.join import INVALID_CREDENTIAL
+from rmctl.api.agents.volume_messages import volume_stream_to_wire
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.stream_calls import SERVICE, AgentCall, Disconnected, attach
+from rmctl.api.stream_calls import PULL_TICKET, SERVICE, AgentCall, Disconnected, RateLimit, attach
 from rmctl.controllers.providers.agent_commands import CloseStream, OpenStream
+from rmctl.controllers.providers.volume_commands import FillCopy, VolumeStream, request_of
+from rmctl.resources.records.copies import CopyRef
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
-from rmctl.resources.streams import PING_SECONDS, StreamRequest, request_document
+from rmctl.resources.streams import PING_SECONDS, StreamError, StreamRequest, request_document, status_frame
+from rmctl.store import effects
 from rmctl.store.auth import node_credentials
 from rmctl.store.cluster import servers
 from rmctl.store.errors import StoreError
@@ -52,6 +56,8 @@ class Switchboard:
         self._send = send
         self._dial = dial
         self.ping_seconds = min(heartbeat_seconds, PING_SECONDS)
+        self.limit = RateLimit(0)
+        """The rate that moves share with the streams of clients."""
         self._tickets: dict[str, _Ticket] = {}
         self._limiter = anyio.CapacityLimiter(MAX_CONCURRENT_CALLS)
         self._read_limiter = anyio.CapacityLimiter(2)
@@ -62,13 +68,15 @@ class Switchboard:
 
     @asynccontextmanager
     async def open(
-        self, node: str, instance: str, folder: tuple[str, str, str], request: StreamRequest
+        self, node: str, instance: str, folder: tuple[str, str, str], request: StreamRequest | VolumeStream
     ) -> AsyncIterator[AgentCall | ApplyResult]:
         """Yield the agent's call, or the reason why there is none. `folder` is the job's project, name and UID."""
         key = f"{self._store.server}/{secrets.token_urlsafe()}"
         ticket = self._tickets[key] = _Ticket(node)
-        document = json.dumps(request_document(request))
-        command = OpenStream(f"stream:{secrets.token_hex()}", key, instance, *folder, document, self.ping_seconds)
+        volume = request if isinstance(request, VolumeStream) else None
+        document = json.dumps({} if isinstance(request, VolumeStream) else request_document(request))
+        effect = f"stream:{secrets.token_hex()}"
+        command = OpenStream(effect, key, instance, *folder, document, self.ping_seconds, volume=volume)
         expiry = asyncio.get_running_loop().time() + TICKET_SECONDS
         try:
             result = await self._send_in_thread(node, command)
@@ -96,6 +104,8 @@ class Switchboard:
         if node is None:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, INVALID_CREDENTIAL)
         call = AgentCall(context)
+        if key.startswith(PULL_TICKET):
+            return await self._pull(call, node, key.removeprefix(PULL_TICKET))
         if key in self._tickets and self._tickets[key].node == node:
             ticket = self._tickets.pop(key)
             ticket.call.set_result(call)
@@ -107,6 +117,29 @@ class Switchboard:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, INVALID_TICKET)
         if call.is_writing or call.is_broken:
             await self._close(node, key)
+        return None
+
+    async def _pull(self, target: AgentCall, node: str, effect: str) -> None:
+        """Connect a move's target to its source. The target repeats its call if this one ends without a status."""
+        problem = "the server has no such move in progress"
+        with suppress(StoreError):
+            if fill := await to_thread.run_sync(self._find_move, node, effect, limiter=self._read_limiter):
+                request = VolumeStream("sendSealed" if fill.final else "send", CopyRef(fill.source))
+                async with self.open(fill.source_node, "", ("", "", ""), request) as source:
+                    if isinstance(source, AgentCall):
+                        return await _splice(target, source, self.limit)
+                problem = f"{fill.source_node} is not responding"
+        with suppress(Disconnected):
+            return await target.write(status_frame(StreamError(503, "ServiceUnavailable", problem)).encode())
+
+    def _find_move(self, node: str, effect: str) -> FillCopy | None:
+        uid, _, key = effect.partition(":")
+        with self._store.read() as tx:
+            record = effects.find(tx, uid, key)
+        if record is None or record.final or (record.kind, record.target) != (FillCopy.__name__, node):
+            return None
+        request = request_of(record)
+        return request if isinstance(request, FillCopy) and request.source else None
 
     def _look_up(self, key: str, credential: str) -> tuple[str | None, str]:
         """Return the credential's node, and the address of the ticket's server if that is another one."""
@@ -135,17 +168,21 @@ def stream_command_to_wire(command: OpenStream | CloseStream) -> wire.Command:
         folder=wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid),
         request=command.request,
         ping_seconds=command.ping_seconds,
+        volume=None if command.volume is None else volume_stream_to_wire(command.volume),
     )
     return wire.Command(effect_id=command.effect, open_stream=opened)
 
 
-async def _splice(agent: AgentCall, server: AgentCall) -> None:
+async def _splice(agent: AgentCall, server: AgentCall, limit: RateLimit | None = None) -> None:
     """Copy messages in both directions until either call ends."""
 
     async def copy(source: AgentCall, target: AgentCall) -> None:
         with suppress(Disconnected):
             while True:
-                await target.write(await source.read())
+                message = await source.read()
+                if limit is not None and (seconds := limit.reserve(len(message), anyio.current_time())):
+                    await anyio.sleep(seconds)
+                await target.write(message)
         tasks.cancel_scope.cancel()
 
     async with anyio.create_task_group() as tasks:

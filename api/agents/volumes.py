@@ -1,41 +1,46 @@
-"""Finds the bundle volumes that nodes must remove, because their bundle's status no longer lists them."""
+"""Stores the copies of volumes that a node reports, and enqueues their volumes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Sequence
+from dataclasses import replace
 
-from rmctl.api.agents.messages import JobDirectory
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.store import resources
+from rmctl.controllers.fleet.volume_requests import ensure
+from rmctl.placement import CONTAINER
+from rmctl.resources.names import Ref, label_problem, volume_name
+from rmctl.resources.records.agent_report import Inventory
+from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, CopyReport, parse_legacy_name
+from rmctl.store import nodes, queue
+from rmctl.store.capacity import volumes
+from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import Corrupt
 
 
-def is_deleted(tx: Tx, volume: JobDirectory) -> bool:
-    """Return True unless the volume's bundle lists it.
+def store_copies(tx: Tx, node: str, reports: Sequence[CopyReport]) -> None:
+    """Store the node's complete list. A copy of an unknown volume gets a volume, so that it can be seen and adopted."""
+    streams.check_local(tx, node)
+    facts = nodes.facts(tx, node)
+    if facts is None:
+        return
+    owners = {report: ref for report in reports if (ref := _volume_of(report.copy)) is not None}
+    refs = volumes.replace_reports(tx, node, owners)
+    for ref in sorted({ref for report, ref in owners.items() if not report.missing}):
+        ensure(tx, ref)
+    if not facts.reports_copies:
+        nodes.put_facts(tx, replace(facts, reports_copies=True))
+        refs += (*owners.values(), *volumes.list_refs_on(tx, node))
+    for ref in dict.fromkeys(refs):
+        queue.enqueue(tx, ref)
 
-    A volume without an ID is newer than the backup that the database was restored from. Nobody has asked to delete it,
-    so it is kept for as long as its bundle exists, as a job's volume is.
-    """
-    name, _, role = volume.job.rpartition(".")
-    try:
-        bundle = resources.by_name(tx, Bundle, name, volume.project)
-    except Corrupt:  # a damaged row must neither delete data nor keep the node from connecting
-        return False
-    if bundle is None or not volume.uid:
-        return bundle is None
-    data = bundle.status.data.get(role)
-    return data is None or data.volumes.get(volume.volume) != volume.uid
+
+def _volume_of(copy: CopyRef) -> Ref | None:
+    project, name = copy.project, copy.volume
+    if not name and (legacy := parse_legacy_name(copy.name)) is not None:
+        project, name = legacy.project, ".".join(filter(None, legacy[1:]))
+    return Ref("volume", name, project) if volume_name(name) == name and not label_problem(project) else None
 
 
-def list_deleted_volumes(before: Bundle, after: Bundle | None) -> Iterator[tuple[str, JobDirectory]]:
-    """Yield each volume that a write or deletion of the bundle has deleted, with its node.
-
-    Notifying that node is only a shortcut: agents also ask about their volumes when they connect, and periodically.
-    """
-    replicas = () if after is None else after.status.data.values()
-    retained = {volume_id for data in replicas for volume_id in data.volumes.values()}
-    for role, data in before.status.data.items():
-        for name, volume_id in data.volumes.items():
-            if data.node is not None and volume_id not in retained:
-                yield data.node, JobDirectory(before.project, f"{before.name}.{role}", volume_id, name)
+def forgets_volumes(tx: Tx, node: str, inventory: Inventory) -> bool:
+    """Return True for an older agent, which would remove a job's volumes along with its directory."""
+    drivers = {driver.id for driver in inventory.drivers}
+    return VOLUMES_DRIVER not in drivers and (CONTAINER in drivers or bool(volumes.list_refs_on(tx, node)))

@@ -40,6 +40,7 @@ from rmctl.api.http.operations.streams import StreamRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.usage import UsageRoutes
 from rmctl.api.http.operations.users import UserRoutes
+from rmctl.api.http.operations.volumes import VolumeRoutes
 from rmctl.api.http.operations.webhooks import WebhookRoutes
 from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
 from rmctl.api.http.pages.routes import Pages, error_page
@@ -110,6 +111,7 @@ def build(services: Services) -> Starlette:
         *DefinitionRoutes(services, threads).routes(),
         *ReconcileRoutes(services, threads).routes(),
         *PromotionRoutes(services, threads).routes(),
+        *VolumeRoutes(services, threads).routes(),
         *ScaleRoutes(services, threads).routes(),
         *UndoRoutes(services, threads).routes(),
         *InterruptionRoutes(services, threads).routes(),

@@ -13,7 +13,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
 from rmctl.resources.model import describe_type
-from rmctl.resources.names import KIND, Ref, job_key, key_problem, label_problem, to_wire_name
+from rmctl.resources.names import KIND, VOLUME_RULE, Ref, job_key, key_problem, label_problem, to_wire_name, volume_name
 from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
 from rmctl.resources.resource import KEY_ANNOTATION, USER_ANNOTATION
 from rmctl.resources.validation import FieldError, Invalid
@@ -186,6 +186,9 @@ def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, 
         key = job_key(name)
         problem = None if key else "expected BUNDLE/ROLE/JOB"
         name = key.wire if key else name
+    elif kind is not None and kind.name == "volume":
+        stored = volume_name(name)
+        problem, name = (None, stored) if stored else (VOLUME_RULE, name)
     else:
         problem = label_problem(name)
     if problem:

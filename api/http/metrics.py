@@ -18,6 +18,7 @@ from rmctl.api.http.threads import Hub, Threads
 from rmctl.api.http.usage_metrics import PoolUsageMetrics, job_usage_metrics
 from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import to_display_name
 from rmctl.store import changes, effects, pauses, queue, resources
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
@@ -171,7 +172,7 @@ def restart_causes(notification: ResourceWritten) -> list[str]:
 
 
 def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
-    """Yield gauges read from the store. Only pool names are used as label values, as their cardinality is low."""
+    """Yield gauges read from the store. Only pools and volumes are named in labels, as they are few."""
     unsettled = lines.unsettled.values()
     waits = sorted((line.waiting_since, line.kind) for line in unsettled if line.waiting_since is not None)
     oldest_wait = {kind: since for since, kind in reversed(waits)}
@@ -198,11 +199,25 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
     at = 0.0 if backup is None else float(backup["at"])
     yield GaugeMetricFamily("rm_last_backup_seconds", "Unix time of the latest verified backup.", value=at)
     yield GaugeMetricFamily("rm_revision", "Latest store revision.", value=changes.head(tx))
+    yield from _volume_metrics(tx)
     pools = resources.list_all(tx, "pool")
     for name, help_text, field in POOL_GAUGES:
         yield _family(name, help_text, ("pool",), [((pool.name,), getattr(pool.status, field)) for pool in pools])
     spend = [((pool.name,), pool.status.spend.per_hour) for pool in pools if pool.status.spend is not None]
     yield _family("rm_pool_spend_per_hour", "Hourly cost of the instances launched by a pool.", ("pool",), spend)
+
+
+def _volume_metrics(tx: Tx) -> Iterator[Metric]:
+    """Cover only persistent and backed-up volumes, because any job can have a scoped one."""
+    sizes, times = [], []
+    for volume in resources.list_all(tx, "volume"):
+        labels, status = (volume.project, to_display_name("volume", volume.name)), volume.status
+        if (status.persistent or volume.spec.backup) and status.current and status.current.size_bytes is not None:
+            sizes.append((labels, status.current.size_bytes))
+        if volume.spec.backup:
+            times.append((labels, status.last_backup.at if status.last_backup else 0))
+    yield _family("rm_volume_size_bytes", "Disk space used by a volume's current copy.", ("project", "name"), sizes)
+    yield _family("rm_volume_last_backup_seconds", "Unix time of a volume's last backup.", ("project", "name"), times)
 
 
 def _format(metrics: Iterable[Metric]) -> bytes:

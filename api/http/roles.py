@@ -142,6 +142,10 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     ),
     **_action("reconcile", "operator", "reconcile"),
     **_action("promote", "operator", "promote"),
+    **{
+        path: {"POST": Permission("operator", "change the data of", Reach.PATH, dry_run=True)}
+        for path in action_paths("operation")
+    },
     **_action("removal", "admin", "force the removal of"),
     **_action("exec", "admin", "run commands in"),
     **_action("stream", "operator", "enter"),  # the route limits operators to their own jobs

@@ -8,28 +8,11 @@ from contextlib import suppress
 
 import anyio
 
-from rmctl.api.stream_calls import AgentCall, Disconnected
+from rmctl.api.stream_calls import AgentCall, Disconnected, RateLimit
 from rmctl.resources import streams
 from rmctl.resources.streams import FROM_AGENT, FROM_CLIENT, HEADER, Channel, Malformed, StreamError
 
-SMALL_FRAME_BYTES = 4096
-BURST_SECONDS = 0.05
 CLIENT_GONE = StreamError(499, "ClientDisconnected", "the client disconnected")
-
-
-class RateLimit:
-    """Shares a rate among streams, in arrival order; 0 is unlimited. Small frames, like keystrokes, never wait."""
-
-    def __init__(self, bytes_per_second: float) -> None:
-        self._rate = bytes_per_second
-        self._free_at = 0.0
-
-    def reserve(self, size: int, now: float) -> float:
-        """Return how many seconds a frame must wait."""
-        if not self._rate or size < SMALL_FRAME_BYTES:
-            return 0.0
-        self._free_at = max(self._free_at, now - BURST_SECONDS) + size / self._rate
-        return max(0.0, self._free_at - now)
 
 
 class StreamRelay:

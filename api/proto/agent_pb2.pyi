@@ -205,6 +205,7 @@ class Hello(_message.Message):
     ORPHANS_FIELD_NUMBER: _builtins.int
     UPTIME_MS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     credential: _builtins.str
     """The node's secret. If a join token is also set, this is the credential to register. The agent generates and stores
@@ -239,6 +240,10 @@ class Hello(_message.Message):
     def epoch(self) -> Global___Epoch:
         """The epoch from the last Welcome that included one; empty if there was none. Older agents do not set it."""
 
+    @_builtins.property
+    def copies(self) -> Global___Copies:
+        """Absent if the agent is older, or its engine has not responded yet."""
+
     def __init__(
         self,
         *,
@@ -255,10 +260,11 @@ class Hello(_message.Message):
         orphans: _abc.Iterable[_builtins.str] | None = ...,
         uptime_ms: _builtins.int = ...,
         epoch: Global___Epoch | None = ...,
+        copies: Global___Copies | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "inventory", b"inventory"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "epoch", b"epoch", "inventory", b"inventory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "epoch", b"epoch", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "copies", b"copies", "credential", b"credential", "epoch", b"epoch", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -304,7 +310,7 @@ class JobFolder(_message.Message):
     job_uid: _builtins.str
     """Empty if the agent does not know it."""
     volume: _builtins.str
-    """Set for a bundle volume instead of a job's directory. `job` is then BUNDLE.ROLE, and `job_uid` is the volume's ID."""
+    """Up to version 0.2, set for a bundle volume: `job` is then BUNDLE.ROLE, and `job_uid` is the volume's ID."""
     def __init__(
         self,
         *,
@@ -709,7 +715,7 @@ class Heartbeat(_message.Message):
     REMOVABLE_IMAGES_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
-    UNCLAIMED_VOLUMES_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     @_builtins.property
     def images(self) -> Global___Images:
@@ -728,8 +734,8 @@ class Heartbeat(_message.Message):
         """Set in some heartbeats. Replaces the previous samples of all of the node's instances."""
 
     @_builtins.property
-    def unclaimed_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Engine volumes that the agent has kept although the server does not know their job or bundle. Each is sent once."""
+    def copies(self) -> Global___Copies:
+        """Set if the copies have changed. Sent before the result of a command that changed them."""
 
     def __init__(
         self,
@@ -739,11 +745,11 @@ class Heartbeat(_message.Message):
         removable_images: _abc.Iterable[_builtins.str] | None = ...,
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
         usage: Global___Usage | None = ...,
-        unclaimed_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        copies: Global___Copies | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq", "unclaimed_volumes", b"unclaimed_volumes", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1153,6 +1159,7 @@ class Command(_message.Message):
     CHECK_FIELD_NUMBER: _builtins.int
     OPEN_STREAM_FIELD_NUMBER: _builtins.int
     CLOSE_STREAM_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1192,6 +1199,8 @@ class Command(_message.Message):
     def open_stream(self) -> Global___OpenStream: ...
     @_builtins.property
     def close_stream(self) -> Global___CloseStream: ...
+    @_builtins.property
+    def copy(self) -> Global___CopyCommand: ...
     def __init__(
         self,
         *,
@@ -1213,12 +1222,13 @@ class Command(_message.Message):
         check: Global___Start | None = ...,
         open_stream: Global___OpenStream | None = ...,
         close_stream: Global___CloseStream | None = ...,
+        copy: Global___CopyCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1693,6 +1703,27 @@ class Container(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MountsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Mount: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Mount | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NETWORK_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
@@ -1704,6 +1735,8 @@ class Container(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     BUNDLE_VOLUMES_FIELD_NUMBER: _builtins.int
     LOOPBACK_PORTS_FIELD_NUMBER: _builtins.int
+    MOUNTS_FIELD_NUMBER: _builtins.int
+    KEEP_IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host. Empty selects the engine's default."""
     user: _builtins.str
@@ -1714,6 +1747,8 @@ class Container(_message.Message):
     """Check the registry even if the image is already present."""
     image_digest: _builtins.str
     """The image digest that earlier instances of this run used. If the registry no longer has it, the tag is used."""
+    keep_image_volumes: _builtins.bool
+    """Keep the image's own volumes until the job is deleted, instead of removing them with each instance."""
     @_builtins.property
     def volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps a container path to a volume name, or to the absolute path of a directory that the agent shares.
@@ -1732,13 +1767,17 @@ class Container(_message.Message):
     def options(self) -> Global___ContainerOptions: ...
     @_builtins.property
     def bundle_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Maps each name in `volumes` that belongs to the job's replica to the volume's ID. The agent first deletes a volume
+        """Maps each name in `volumes` that belongs to the job's replica to the volume's ID. An older agent first deletes a volume
         of that name with another ID. Requires the driver `container-options`.
         """
 
     @_builtins.property
     def loopback_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The entries of `ports` to publish on 127.0.0.1 instead of the node's address. Requires `container-options`."""
+
+    @_builtins.property
+    def mounts(self) -> _containers.MessageMap[_builtins.str, Global___Mount]:
+        """Maps names in `volumes` to their copies. Older agents ignore it, and derive the engine volumes from the names."""
 
     def __init__(
         self,
@@ -1754,10 +1793,12 @@ class Container(_message.Message):
         options: Global___ContainerOptions | None = ...,
         bundle_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         loopback_ports: _abc.Iterable[_builtins.str] | None = ...,
+        mounts: _abc.Mapping[_builtins.str, Global___Mount] | None = ...,
+        keep_image_volumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "loopback_ports", b"loopback_ports", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2205,6 +2246,7 @@ class OpenStream(_message.Message):
     FOLDER_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
     PING_SECONDS_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
     ticket: _builtins.str
     """Valid once, for this node, for 10 seconds."""
     instance_id: _builtins.str
@@ -2214,6 +2256,10 @@ class OpenStream(_message.Message):
     ping_seconds: _builtins.float
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
+    @_builtins.property
+    def volume(self) -> Global___VolumeStream:
+        """If set, `request` is an empty object, which older agents reject."""
+
     def __init__(
         self,
         *,
@@ -2222,10 +2268,11 @@ class OpenStream(_message.Message):
         folder: Global___JobFolder | None = ...,
         request: _builtins.str = ...,
         ping_seconds: _builtins.float = ...,
+        volume: Global___VolumeStream | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "instance_id", b"instance_id", "ping_seconds", b"ping_seconds", "request", b"request", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "instance_id", b"instance_id", "ping_seconds", b"ping_seconds", "request", b"request", "ticket", b"ticket", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2802,3 +2849,371 @@ class Consumption(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Consumption: _TypeAlias = Consumption  # noqa: Y015
+
+@_typing.final
+class CopyRef(_message.Message):
+    """---- volumes ----
+
+    A copy is an engine volume that holds a volume's data. These messages require the driver `volumes`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PROJECT_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The engine volume, which identifies the copy on its node."""
+    project: _builtins.str
+    """These are empty for a copy that no server has named."""
+    volume: _builtins.str
+    id: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        project: _builtins.str = ...,
+        volume: _builtins.str = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "project", b"project", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyRef: _TypeAlias = CopyRef  # noqa: Y015
+
+@_typing.final
+class Copies(_message.Message):
+    """All copies on the node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]: ...
+    def __init__(
+        self,
+        *,
+        copies: _abc.Iterable[Global___Copy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Copies: _TypeAlias = Copies  # noqa: Y015
+
+@_typing.final
+class Copy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    OPENED_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    DONE_BYTES_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """filling, filled, current, sealed or retired. Only a filled or current copy is mounted."""
+    opened: _builtins.bool
+    """A job has mounted the copy, or its record is lost."""
+    missing: _builtins.bool
+    """The engine no longer has the volume."""
+    size_bytes: _builtins.int
+    done_bytes: _builtins.int
+    """The progress of the running fill or backup."""
+    problem: _builtins.str
+    """Why the import into the copy failed."""
+    @_builtins.property
+    def copy(self) -> Global___CopyRef: ...
+    def __init__(
+        self,
+        *,
+        copy: Global___CopyRef | None = ...,
+        state: _builtins.str = ...,
+        opened: _builtins.bool = ...,
+        missing: _builtins.bool = ...,
+        size_bytes: _builtins.int | None = ...,
+        done_bytes: _builtins.int = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "copy", b"copy", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "copy", b"copy", "done_bytes", b"done_bytes", "missing", b"missing", "opened", b"opened", "problem", b"problem", "size_bytes", b"size_bytes", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
+    _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
+
+Global___Copy: _TypeAlias = Copy  # noqa: Y015
+
+@_typing.final
+class Mount(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPY_FIELD_NUMBER: _builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    create: _builtins.bool
+    """Create the copy unless the node has ever had it."""
+    @_builtins.property
+    def copy(self) -> Global___CopyRef: ...
+    def __init__(
+        self,
+        *,
+        copy: Global___CopyRef | None = ...,
+        create: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "create", b"create"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Mount: _TypeAlias = Mount  # noqa: Y015
+
+@_typing.final
+class CopyCommand(_message.Message):
+    """A fill or backup runs in the background. Its result is DEFERRED until it has ended, and then its `position` holds the
+    snapshot, if there is one, in JSON. The other actions first cancel a running fill or backup.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPY_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    FILL_FIELD_NUMBER: _builtins.int
+    SET_FIELD_NUMBER: _builtins.int
+    BACK_UP_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def copy(self) -> Global___CopyRef: ...
+    @_builtins.property
+    def repository(self) -> Global___Repository: ...
+    @_builtins.property
+    def fill(self) -> Global___FillCopy: ...
+    @_builtins.property
+    def set(self) -> Global___SetCopy: ...
+    @_builtins.property
+    def back_up(self) -> Global___BackUp: ...
+    @_builtins.property
+    def remove(self) -> Global___RemoveCopy: ...
+    def __init__(
+        self,
+        *,
+        copy: Global___CopyRef | None = ...,
+        repository: Global___Repository | None = ...,
+        fill: Global___FillCopy | None = ...,
+        set: Global___SetCopy | None = ...,
+        back_up: Global___BackUp | None = ...,
+        remove: Global___RemoveCopy | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "back_up", b"back_up", "copy", b"copy", "fill", b"fill", "remove", b"remove", "repository", b"repository", "set", b"set"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "back_up", b"back_up", "copy", b"copy", "fill", b"fill", "remove", b"remove", "repository", b"repository", "set", b"set"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["fill", "set", "back_up", "remove"]  # noqa: Y015
+    _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
+
+Global___CopyCommand: _TypeAlias = CopyCommand  # noqa: Y015
+
+@_typing.final
+class Repository(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SecretsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    URL_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    @_builtins.property
+    def secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """password; accessKey and secretKey for S3; sshKey and knownHosts for SFTP."""
+
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secrets", b"secrets", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Repository: _TypeAlias = Repository  # noqa: Y015
+
+@_typing.final
+class FillCopy(_message.Message):
+    """Rejected if a job has ever opened the copy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    PULL_FIELD_NUMBER: _builtins.int
+    FINAL_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    snapshot: _builtins.str
+    """The ID of the snapshot to restore, or `latest`."""
+    pull: _builtins.bool
+    """Run rsync against the source of a move. The agent calls Streams/Attach with the ticket `pull:EFFECT_ID`."""
+    final: _builtins.bool
+    """The copy is filled afterwards. A pull compares checksums, and requires a sealed source."""
+    size_bytes: _builtins.int
+    """Rejected unless the node has this much free space, plus 10%."""
+    def __init__(
+        self,
+        *,
+        snapshot: _builtins.str = ...,
+        pull: _builtins.bool = ...,
+        final: _builtins.bool = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["final", b"final", "pull", b"pull", "size_bytes", b"size_bytes", "snapshot", b"snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FillCopy: _TypeAlias = FillCopy  # noqa: Y015
+
+@_typing.final
+class SetCopy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """sealed, current or retired. Sealing is deferred while the copy is open. Retiring it stops its users."""
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetCopy: _TypeAlias = SetCopy  # noqa: Y015
+
+@_typing.final
+class BackUp(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    DUMP_INSTANCE_FIELD_NUMBER: _builtins.int
+    DUMP_COMMAND_FIELD_NUMBER: _builtins.int
+    TAR_FIELD_NUMBER: _builtins.int
+    MAINTAIN_FIELD_NUMBER: _builtins.int
+    PREPARE_ONLY_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    dump_instance: _builtins.str
+    """If set, the output of `dump_command` in this instance is saved instead of the files."""
+    tar: _builtins.bool
+    """The output is a tar archive of the volume."""
+    maintain: _builtins.bool
+    """Also drop incomplete snapshots, prune, and check a part of the data."""
+    prepare_only: _builtins.bool
+    """Only open or create the repository, and maintain it. The resulting snapshot has no ID."""
+    @_builtins.property
+    def keep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Options for `restic forget`. If there are none, all snapshots are kept."""
+
+    @_builtins.property
+    def dump_command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        host: _builtins.str = ...,
+        keep: _abc.Iterable[_builtins.str] | None = ...,
+        dump_instance: _builtins.str = ...,
+        dump_command: _abc.Iterable[_builtins.str] | None = ...,
+        tar: _builtins.bool = ...,
+        maintain: _builtins.bool = ...,
+        prepare_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dump_command", b"dump_command", "dump_instance", b"dump_instance", "host", b"host", "keep", b"keep", "maintain", b"maintain", "prepare_only", b"prepare_only", "tar", b"tar"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackUp: _TypeAlias = BackUp  # noqa: Y015
+
+@_typing.final
+class RemoveCopy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ONLY_IF_FIELD_NUMBER: _builtins.int
+    only_if: _builtins.str
+    """Empty, unopened or sealed."""
+    def __init__(
+        self,
+        *,
+        only_if: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_if", b"only_if"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveCopy: _TypeAlias = RemoveCopy  # noqa: Y015
+
+@_typing.final
+class VolumeStream(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    action: _builtins.str
+    """export, import, history, or for the source of a move, send or sendSealed."""
+    snapshot: _builtins.str
+    """Export this snapshot instead of the copy."""
+    @_builtins.property
+    def copy(self) -> Global___CopyRef: ...
+    @_builtins.property
+    def repository(self) -> Global___Repository: ...
+    def __init__(
+        self,
+        *,
+        action: _builtins.str = ...,
+        copy: Global___CopyRef | None = ...,
+        snapshot: _builtins.str = ...,
+        repository: Global___Repository | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "repository", b"repository"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "copy", b"copy", "repository", b"repository", "snapshot", b"snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeStream: _TypeAlias = VolumeStream  # noqa: Y015

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from rmctl.cli.client import volumes
 from rmctl.cli.client.deleting import NOT_FOUND
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.kinds import BUNDLE, JOB, POOL
+from rmctl.cli.client.kinds import BUNDLE, JOB, POOL, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.undoing import Item, item_name
@@ -14,7 +15,7 @@ from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.documents import load
-from rmctl.cli.manifests.manifest import Manifest
+from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
 from rmctl.cli.views.wire import name, spec, status
@@ -39,12 +40,33 @@ def warn_of_project_flag(session: Session, options: ComposeOptions) -> None:
         warn(f"-p selects the rmctl project, as -n does; the equivalent of compose's -p is --name {session.project}")
 
 
-def choose_pool(session: Session, manifests: Sequence[Manifest]) -> None:
-    """Set the pool of a compose file's bundle, unless --pool has. Raises UsageError if the choice is ambiguous."""
-    for manifest in manifests:
-        if manifest.is_compose and "pool" not in spec(manifest.document):
+def complete_compose(session: Session, manifests: list[Manifest]) -> None:
+    """Set the pool of a compose file's bundle, and add its missing volumes. Raises UsageError."""
+    for manifest in [manifest for manifest in manifests if manifest.is_compose]:
+        manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
+        if "pool" not in spec(manifest.document):
             pool = _current_pool(session, manifest) or _default_pool(session, manifests)
             manifest.document["spec"] = {"pool": pool, **spec(manifest.document)} if pool else spec(manifest.document)
+
+
+def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Manifest]) -> Iterator[Manifest]:
+    """Yield the volumes to create for `name`. An existing volume is not applied, which would reset its spec."""
+    entries = spec(bundle.document).get("volumes", [])
+    given = {manifest.name for manifest in manifests if manifest.kind.lower() == VOLUME.name}
+    for index, entry in [(index, entry) for index, entry in enumerate(entries) if isinstance(entry, dict)]:
+        own, used = Target(VOLUME, f"{bundle.name}.{ROLES[0]}.{entry['name']}"), Target(VOLUME, entry["use"])
+        is_external = used.name in bundle.external_volumes
+        if not is_external and volumes.copies_in(volumes.find(session, own), "current", "unclaimed"):
+            warn(f"{own} already has data, so it is used instead of {used}")
+            entries[index] = entry["name"]
+        elif used.name not in given and volumes.find(session, used) is None:
+            if is_external:
+                adopt = session.command("volume adopt", used, "--node NODE --engine-volume", used.name)
+                raise UsageError(f"the external {used} does not exist", hint=f"apply or import it, or run {adopt}")
+            metadata = {"name": used.name, "labels": {volumes.COMPOSE_LABEL: bundle.name}}
+            yield Manifest(
+                {"apiVersion": API_VERSION, "kind": "volume", "metadata": metadata, "spec": {}}, bundle.origin
+            )
 
 
 def _current_pool(session: Session, manifest: Manifest) -> str | None:

@@ -76,7 +76,7 @@ def _download(session: Session, job: Target, request: Read, destination: str, pr
             trees.open_directory(directory) as parent,
             open_stream(session.client, paths.item(job, session.project), request) as stream,
         ):
-            members = trees.decode(_output(stream), trees.name_of(posixpath.normpath(path)), warn)
+            members = trees.decode(read_output(stream), trees.name_of(posixpath.normpath(path)), warn)
             trees.extract(_showing(members, progress, path), parent, name)
     except InvalidArchive as error:
         raise CliError(f"nothing was copied: the archive from {job} {error}") from None
@@ -114,7 +114,7 @@ def upload(
         ):
             members = _showing(trees.walk(parent, entry or ROOT, warn), progress, source)
             stream.send(trees.encode(members, name))
-            list(_output(stream))
+            list(read_output(stream))
     except trees.FileError as error:
         raise CliError(f'cannot read "{trees.join(source, error.path)}": {error.reason}') from None
     except CliError as error:
@@ -123,7 +123,7 @@ def upload(
         raise
 
 
-def _output(stream: Stream) -> Iterator[bytes]:
+def read_output(stream: Stream) -> Iterator[bytes]:
     while frame := stream.receive():
         if frame.channel == Channel.OUTPUT:
             yield frame.data

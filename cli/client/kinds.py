@@ -17,7 +17,7 @@ TYPO_SIMILARITY = 0.7
 ALL_KINDS_ALIASES = ("resources", "resource", "all")
 KINDS = BUILT_IN_KINDS
 POOL, NODE, DRAIN, MIGRATION = map(built_in_kind, ("pool", "node", "drain", "migration"))
-BUNDLE, JOB, RESERVATION, TEMPLATE = map(built_in_kind, ("bundle", "job", "reservation", "template"))
+BUNDLE, JOB, RESERVATION, TEMPLATE, VOLUME = map(built_in_kind, ("bundle", "job", "reservation", "template", "volume"))
 
 
 def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:

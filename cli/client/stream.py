@@ -14,7 +14,7 @@ from threading import Condition, Thread
 from typing import Self
 
 from rmctl.cli import messages
-from rmctl.cli.client.http import Client, describe_connection_error
+from rmctl.cli.client.http import Client, Document, describe_connection_error
 from rmctl.cli.client.version_skew import UNSUPPORTED_PREFIXES
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, Unreachable
 from rmctl.cli.output.terminal import print_info
@@ -32,10 +32,11 @@ class StreamsUnsupported(ApiStatusError):
         super().__init__(409, reason, message, hint=hint)
 
 
-def open_stream(client: Client, job_path: str, request: StreamRequest) -> Stream:
+def open_stream(client: Client, path: str, request: StreamRequest | Document) -> Stream:
     """Open a stream on a connection of its own. Raises ApiStatusError, StreamsUnsupported or Unreachable."""
+    body = request if isinstance(request, dict) else streams.request_document(request)
     try:
-        connection, headers = client.upgrade(f"{job_path}/stream", streams.request_document(request), streams.PROTOCOL)
+        connection, headers = client.upgrade(f"{path}/stream", body, streams.PROTOCOL)
     except ApiStatusError as error:
         if error.reason == streams.AGENT_TOO_OLD:
             raise StreamsUnsupported(error.reason, error.message, error.hint) from None

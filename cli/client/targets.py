@@ -7,9 +7,19 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rmctl.cli import messages
-from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, KindName, find_kind
+from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, VOLUME, KindName, find_kind
 from rmctl.cli.errors import UnknownKind, UsageError
-from rmctl.resources.names import ROLES, JobKey, display_ref, job_key, key_problem, label_problem, to_wire_name
+from rmctl.resources.names import (
+    ROLES,
+    VOLUME_RULE,
+    JobKey,
+    display_ref,
+    job_key,
+    key_problem,
+    label_problem,
+    to_wire_name,
+    volume_name,
+)
 
 ALL_PROJECTS = "*"
 """A `Target.project` value that selects every project. It is not a valid project name."""
@@ -36,7 +46,7 @@ class Target(NamedTuple):
 def target_named(kind: KindName, name: str, project: str = "") -> Target:
     """Build a target from a display name. Raises UsageError if the name is invalid."""
     wire = wire_name(kind, name)
-    return Target(kind, wire, project, name if kind.name != JOB.name and wire != name else "")
+    return Target(kind, wire, project, name if kind.name not in (JOB.name, VOLUME.name) and wire != name else "")
 
 
 def targets(words: Sequence[str], find: KindResolver) -> list[Target]:
@@ -131,6 +141,10 @@ def wire_name(kind: KindName, name: str) -> str:
         if key is None:
             raise _bad_job_name(name)
         return key.wire
+    if kind.name == VOLUME.name:
+        if (stored := volume_name(name)) is None:
+            raise UsageError(messages.BAD_NAME.format(kind=kind.name, name=name, problem=VOLUME_RULE))
+        return stored
     if all(kind.name != known.name for known in KINDS) and key_problem(name) is None:
         return to_wire_name(name)
     problem = None
@@ -195,6 +209,11 @@ def nodes(words: Sequence[str]) -> list[Target]:
     first = words[0] if words else ""
     rest = words[1:] if len(words) > 1 and first in (NODE.name, NODE.plural) else words
     return [Target(NODE, wire_name(NODE, _strip_kind_prefix(NODE, word))) for word in rest]
+
+
+def volume_target(word: str) -> Target:
+    """Parse a volume's name, with an optional `volume/` prefix."""
+    return target_named(VOLUME, _strip_kind_prefix(VOLUME, word))
 
 
 def _strip_kind_prefix(kind: KindName, word: str) -> str:

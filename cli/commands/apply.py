@@ -11,7 +11,13 @@ import typer
 
 from rmctl.cli import messages
 from rmctl.cli.client import paths
-from rmctl.cli.client.compose_bundles import DEFAULT_POOL, choose_pool, endpoint_lines, load_manifests, refuse_data_loss
+from rmctl.cli.client.compose_bundles import (
+    DEFAULT_POOL,
+    complete_compose,
+    endpoint_lines,
+    load_manifests,
+    refuse_data_loss,
+)
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.kinds import POOL
 from rmctl.cli.client.pruning import (
@@ -107,8 +113,8 @@ def apply(
 ) -> int:
     """Create or update resources from manifests and compose files. If any document is invalid, nothing is stored.
 
-    Compose files are merged in order, and become one bundle. Exits 2 if a compose file or --prune would delete a
-    volume, unless --delete-volumes is passed.
+    Compose files are merged in order, and become one bundle. Exits 2 if a compose file or --prune would remove a
+    scoped volume, unless --delete-volumes is passed.
 
     With --wait, exits 7 on timeout and 8 as soon as a resource is stalled. With --undo-on-failure, exits 8 in both
     cases.
@@ -128,7 +134,7 @@ def apply(
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
     if compose is not None and dry_run != "client":
-        choose_pool(session, manifests)
+        complete_compose(session, manifests)
         if not delete_volumes:
             planned = send(session, manifests, dry_run=True, force=force_conflicts)
             refuse_data_loss(planned, alternative="keep a service that mounts each volume")
@@ -165,8 +171,7 @@ def _print_compose_summary(session: Session, item: Item, *, is_ready: bool) -> N
     if is_ready:
         out_lines(map(safe, endpoint_lines(session, item["name"])))
     if item["outcome"] == "created" and spec(item["object"]).get("volumes"):
-        stop, delete = session.command("stop", item["name"], "--now"), session.command("delete", item_name(item))
-        print_info(f"`{stop}` keeps the data; `{delete}` deletes it")
+        print_info(f"`{session.command('delete', item_name(item))}` keeps the data, unless you add --delete-volumes")
 
 
 def _await_apply(session: Session, response: Document, timeout_seconds: float, *, undo_on_failure: bool) -> None:
@@ -316,7 +321,7 @@ def diff(
     pruning.check_flags()
     manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
     pruning.check_input(files, manifests)
-    choose_pool(session, manifests)
+    complete_compose(session, manifests)
     body = {"fieldManager": MANAGER, "dryRun": True, "force": force_conflicts}
     response = _post(session, paths.BATCH, body | pruning.request_fields(delete_volumes=True), manifests)
     pairs = [(_fetch_live(session, item), item) for item in response.get("items", [])]
@@ -446,7 +451,7 @@ def _plan(
     if offline:
         response = {"items": _check_offline(manifests)}
     else:
-        choose_pool(session, manifests)
+        complete_compose(session, manifests)
         path = f"{paths.PLAN}?trace=true" if trace else paths.PLAN
         body = {"fieldManager": MANAGER, **pruning.request_fields(delete_volumes=True)}
         response = _post(session, path, body, manifests)

@@ -67,6 +67,8 @@ def _print_next_steps(session: Session, conversion: Conversion) -> None:
         print_info("Set these secret keys before you apply the bundle:")
         for key in conversion.secret_values:
             print_info(f"  {session.command('secret set', conversion.secret_name, key)}")
+    if conversion.named_volumes:
+        print_info(f"Create these volumes too: {', '.join(volume.name for volume in conversion.named_volumes)}")
     jobs = conversion.document["spec"]["jobs"]
     if any("from" in source for job in jobs for source in job.get("files", {}).values()):
         print_info(f"Save the bundle in {quote(str(conversion.directory))}, because its file paths are relative.")

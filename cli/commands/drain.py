@@ -71,6 +71,9 @@ def drain(
             "--keep-node", help="do not terminate the machine (self-registered machines are never terminated)"
         ),
     ] = False,
+    move_volumes: Annotated[
+        bool, typer.Option("--move-volumes", help="copy the nodes' volumes to other nodes, so that their jobs can move")
+    ] = False,
     dry_run: Annotated[
         str, typer.Option("--dry-run", metavar="server", help="show where each job would go, without changing anything")
     ] = "",
@@ -92,6 +95,7 @@ def drain(
         **({"force": True} if force else {}),
         **({"reason": reason} if reason else {}),
         **({"whenEmpty": "keep"} if keep_node else {}),
+        **({"moveVolumes": True} if move_volumes else {}),
         **_strategies(strategy or ()),
     }
     body["nodes"] = [target.name for target in _targets(session, names or [], selector)]

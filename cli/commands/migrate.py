@@ -10,12 +10,12 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from rmctl.cli.client import paths
+from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.kinds import MIGRATION
+from rmctl.cli.client.kinds import MIGRATION, VOLUME
 from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, jobs, nodes
+from rmctl.cli.client.targets import Target, jobs, nodes, volume_target
 from rmctl.cli.client.watching import Deadline, Topic, watch
 from rmctl.cli.errors import INTERRUPTED, ApiStatusError, Stalled, UnschedulableError, UsageError
 from rmctl.cli.output.formats import emit
@@ -43,7 +43,7 @@ app = command_group()
 
 def migrate(
     context: typer.Context,
-    job: Annotated[list[str], typer.Argument(metavar="JOB", help="BUNDLE/ROLE/JOB or BUNDLE/JOB")],
+    job: Annotated[list[str], typer.Argument(metavar="JOB", help="BUNDLE/ROLE/JOB, BUNDLE/JOB or volume/NAME")],
     to: Annotated[str | None, typer.Option(metavar="NODE", help="destination node [default: the best fit]")] = None,
     strategy: Annotated[
         Literal["stopThenStart", "overlap", "handover"] | None,
@@ -62,7 +62,7 @@ def migrate(
     reason: Annotated[str, typer.Option(metavar="TEXT", help="reason to record on the migration")] = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the job has moved")] = True,
 ) -> int:
-    """Move a job to another node.
+    """Move a job to another node. A job with volumes is stopped while its last changes are copied.
 
     Exits 3 if the job is running to completion, 6 if no node has enough free capacity, and 8 if the migration was
     aborted or failed. Ctrl-C does not stop the migration.
@@ -73,10 +73,18 @@ def migrate(
         raise UsageError("--force requires --reason TEXT")
     if to is not None and not to.strip():
         raise UsageError('--to "": expected a node name')
-    targets = jobs(job)
+    targets = [volume_target(job[0])] if len(job) == 1 and job[0].startswith("volume/") else jobs(job)
     if len(targets) != 1:
         raise UsageError("only one job can be moved at a time")
-    fetch(session, targets[0])
+    if volume := _volume_to_move(session, targets[0]):
+        if strategy not in (None, "stopThenStart"):
+            raise UsageError(f"--strategy {strategy}: a job with volumes is always stopped before it is started again")
+        started = volumes.request(session, volume, "move", node=nodes([to])[0].name if to else None)
+        if wait:
+            volumes.finish(session, volume, started)
+        else:
+            out(f"{volume} is being moved")
+        return 0
     spec = {
         "job": str(targets[0]).partition("/")[2],
         "targetNodeId": nodes([to])[0].name if to else None,
@@ -94,6 +102,15 @@ def migrate(
         out(f"{targets[0]} is being moved by {migration}")
         print_info(f"Next: {session.command('get', migration, '-w')}")
     return 0
+
+
+def _volume_to_move(session: Session, target: Target) -> Target | None:
+    """Return one of the volumes that must move. The server moves the others, and their jobs, with it."""
+    names = fetch(session, target).get("status", {}).get("volumes", ())
+    if target.kind.name == VOLUME.name:
+        return target
+    stored = ((volume, volumes.find(session, volume)) for volume in (Target(VOLUME, name) for name in names))
+    return next((volume for volume, document in stored if document and document["status"].get("users")), None)
 
 
 def _create(session: Session, spec: dict[str, Any]) -> Target:

@@ -76,7 +76,8 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     unused = _unmounted_secrets(bundle)
     findings = dict.fromkeys(finding for finding in bundle.findings if finding.path[:2] not in unused)
     findings |= dict.fromkeys(_validate(bundle, conversion) if bundle.jobs else ())
-    return replace(conversion, findings=tuple(sorted(findings, key=lambda finding: finding.location)))
+    ordered = tuple(sorted(findings, key=lambda finding: finding.location))
+    return replace(conversion, findings=ordered, named_volumes=tuple(bundle.named_volumes.values()))
 
 
 def load_findings(loaded: Loaded) -> list[Finding]:
@@ -154,7 +155,10 @@ def _spec(bundle: BundleDraft, pool: str | None) -> Document:
     jobs = [{key: job.entry[key] for key in sorted(job.entry, key=FIELD_ORDER.index)} for job in bundle.jobs.values()]
     grace = max((job.get("readiness", {}).get("graceSeconds", 0) for job in jobs), default=0)
     update = {"readyTimeoutSeconds": grace} if grace > UpdateRule().ready_timeout_seconds else None
-    spec = {"pool": pool, "network": "private", "volumes": sorted(bundle.volumes), "update": update, "jobs": jobs}
+    named = bundle.named_volumes
+    volumes = [{"name": name, "use": named[name].name} if name in named else name for name in sorted(bundle.volumes)]
+    spec: Document = {"pool": pool, "network": "private", "persistentVolumes": True, "volumes": volumes}
+    spec |= {"update": update, "jobs": jobs}
     return {key: value for key, value in spec.items() if value}
 
 

@@ -5,9 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from rmctl.cli.compose.findings import Finding, KeyPath, Location, error
 from rmctl.resources.canonical_json import Document
+
+
+class NamedVolume(NamedTuple):
+    """A volume of the project that a compose volume refers to with `name` or `external`."""
+
+    name: str
+    is_external: bool
 
 
 @dataclass(frozen=True)
@@ -25,6 +33,7 @@ class Conversion:
     secret_values: Mapping[str, str] = field(repr=False)
     findings: tuple[Finding, ...]
     origins: Mapping[str, tuple[Location, KeyPath]]
+    named_volumes: tuple[NamedVolume, ...] = ()
 
     def locate(self, field: str, message: str) -> Finding:
         """Return an error in a field such as `spec.jobs[1].env.A` as an error in the compose file."""

@@ -76,7 +76,9 @@ def compose_manifest(files: Sequence[Source], options: ComposeOptions) -> Manife
     except BadFile as problem:
         raise BadManifest([_problem(conversion.locate(problem.field, problem.problem))]) from None
     secret = Secret(conversion.secret_name, conversion.secret_values) if conversion.secret_values else None
-    return Manifest(conversion.document, ComposeOrigin(conversion.locate), blobs, secret, is_compose=True)
+    external = frozenset(volume.name for volume in conversion.named_volumes if volume.is_external)
+    origin = ComposeOrigin(conversion.locate)
+    return Manifest(conversion.document, origin, blobs, secret, is_compose=True, external_volumes=external)
 
 
 def compose_name_manifest(files: Sequence[Source], options: ComposeOptions) -> Manifest:

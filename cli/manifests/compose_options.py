@@ -29,7 +29,7 @@ ComposeName = Annotated[
     typer.Option("--name", metavar="NAME", help="bundle name for a compose file [default: the compose project's name]"),
 ]
 DeleteVolumes = Annotated[
-    bool, typer.Option("--delete-volumes", help="allow a compose file or --prune to delete volumes and their data")
+    bool, typer.Option("--delete-volumes", help="allow a compose file or --prune to remove scoped volumes")
 ]
 
 

@@ -42,6 +42,8 @@ class Manifest:
     blobs: Sequence[LocalBlob] = ()
     secret: Secret | None = None
     is_compose: bool = False
+    external_volumes: frozenset[str] = frozenset()
+    """The volumes that a compose file uses, but does not create."""
 
     @property
     def kind(self) -> str:

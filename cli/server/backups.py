@@ -12,7 +12,7 @@ import structlog
 from rmctl.cli.server.restic import Repository, host_of
 from rmctl.cli.server.settings import Backup
 from rmctl.controllers.runtime.periodic import PeriodicTask
-from rmctl.resources.backups import GOOD_TAG
+from rmctl.resources.records.copies import GOOD_TAG
 from rmctl.store import pauses
 from rmctl.store.cluster import servers
 from rmctl.store.environment import Environment

@@ -35,6 +35,7 @@ from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
+from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
@@ -114,6 +115,7 @@ class Server:
             cluster.store if cluster else Store.open(directory, self._environment, WATCHES, migrated=failpoint.migrated)
         )
         self._store.write(rename_shadowing_kinds)
+        self._store.write(create_existing_volumes)
         if settings.kill_at:
             self._store.subscribe(failpoint.committed)
         self._authority = _authority(

@@ -11,7 +11,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from rmctl.resources.backups import GOOD_TAG
+from rmctl.resources.records.copies import GOOD_TAG
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance.epochs import Epoch
 

@@ -129,7 +129,7 @@ def _volume_owners(spec: BundleSpec, before: Spec | None) -> list[str]:
     return unshared + [
         f"volume {name} now belongs to the bundle, and starts empty: the data of {', '.join(jobs)} is not copied to it"
         for name, jobs in known.items()
-        if name in spec.volumes
+        if name in spec.volume_names
     ]
 
 
@@ -139,6 +139,6 @@ def _volume_users(spec: Spec | None) -> dict[str, list[str]]:
     if isinstance(spec, BundleSpec):
         for entry in spec.jobs:
             for name in () if entry.container is None else entry.container.named_volumes:
-                if name not in spec.volumes:
+                if name not in spec.volume_names:
                     users.setdefault(name, []).append(entry.job_name)
     return users

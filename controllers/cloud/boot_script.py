@@ -90,6 +90,7 @@ begin "installing Docker"
 command -v dockerd >/dev/null || retry apt_install docker.io apparmor
 # Debian 13 packages the client separately.
 command -v docker >/dev/null || retry apt_install docker-cli
+retry apt_install restic rsync
 usermod -aG docker rmctl-agent
 systemctl enable --now docker
 """

@@ -33,10 +33,11 @@ class Reserve:
 
     allocation: Allocation
     labels: Mapping[str, str] = field(default_factory=dict)
+    resumes: bool = False
 
     def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
         self._check_reservation(tx, owner)
-        ledger.reserve(tx, self.allocation, self.labels)
+        ledger.reserve(tx, self.allocation, self.labels, resumes=self.resumes)
         if not self.allocation.service:
             spares.consume(tx, self.allocation.node)
 

@@ -53,6 +53,8 @@ def _tighten(tx: Tx, drain: Drain, document: Document) -> Drain:
         changes["timeoutMs"] = max(int((tx.now - started) * 1000) + timeout, 0)
     if document.get("force") and not drain.spec.force:
         changes |= {"force": True, "reason": document.get("reason", "")}
+    if document.get("moveVolumes"):
+        changes["moveVolumes"] = True
     stored = resources.replace(tx, drain, document={**drain.document, **changes})
     assert isinstance(stored, Drain)
     return stored

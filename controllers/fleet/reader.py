@@ -14,7 +14,6 @@ from rmctl.controllers.scheduling.current_catalogs import current_catalogs
 from rmctl.controllers.scheduling.queue_totals import queue_status
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.controllers.scheduling.turn import Contender, Turn
-from rmctl.controllers.workloads.expansion import BUNDLE_LABEL
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
@@ -23,9 +22,12 @@ from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.template import Template
+from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import LaunchBackoff, TierCost
@@ -38,7 +40,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import scheduled_backups
+from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
 
@@ -88,9 +90,18 @@ class FleetReader(Reader):
         """Return the latest attempts of an array's first `limit` tasks in this state."""
         return tasks.list_latest(self._tx, uid, state=state, limit=limit)
 
-    def volume_owners_on(self, node: str) -> Sequence[volumes.VolumeOwner]:
-        """Return the jobs and bundles that have volumes on the node, even if stopped. This scans all of them."""
-        return volumes.list_owners_on(self._tx, node)
+    def data_on(self, node: str) -> Sequence[volumes.NodeData]:
+        """Return the data that would be lost with the node. This scans all volumes and jobs."""
+        return volumes.list_data_on(self._tx, node)
+
+    def volumes_on(self, node: str) -> Sequence[Volume]:
+        return volumes.list_on(self._tx, node)
+
+    def copy_reports(self, volume: Ref) -> Sequence[tuple[str, CopyReport]]:
+        return volumes.list_reports(self._tx, volume)
+
+    def epoch(self) -> int:
+        return epochs.get(self._tx).number
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)

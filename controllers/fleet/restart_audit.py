@@ -68,10 +68,10 @@ def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[Finding]:
         if node.name not in unconnected:
             refs = (Ref("job", name, project) for project, name in leftovers.get(LEFTOVERS + node.name, ()))
             for ref in (ref for ref in refs if resource_rows.find_uid(tx, ref) is None):
-                message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory and volumes"
+                message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory"
                 yield Finding("remove", node.name, message)
         elif not node.status.given_up:
-            message = "jobs created since the backup, if any, are removed with their data once the node connects"
+            message = "jobs created since the backup, if any, are removed with their directories once the node connects"
             yield Finding("remove", node.name, message)
 
 

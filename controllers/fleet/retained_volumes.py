@@ -8,27 +8,36 @@ from collections.abc import Iterable, Iterator, Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.volume import ABANDON_ANNOTATION
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store.capacity.volumes import VolumeOwner
+from rmctl.store.capacity.volumes import NodeData
 
 RETAINED = "Retained"
 MAX_NAMED_NODES = 5
 
 
-def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> Sequence[VolumeOwner]:
-    """Return the owners of the volumes on the node. The lookup is skipped unless the instance could be idle."""
+def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> Sequence[NodeData]:
+    """Return the data on a cloud instance. The lookup is skipped while the instance cannot be terminated anyway."""
     in_use = any(not allocation.service for allocation in allocations)
-    return () if in_use or node.spec.provider == "agent" or node.is_spare else reader.volume_owners_on(node.name)
+    is_leaving = in_use and (drain := reader.by_name(Drain, node.name)) is not None and drain.is_active
+    may_have_data = node.spec.provider != "agent" and node.status.boot_id is not None
+    return reader.data_on(node.name) if may_have_data and (is_leaving or not in_use) else ()
 
 
-def node_condition(node: Node, owners: Sequence[VolumeOwner]) -> Condition:
-    """Return the Retained condition. The message omits job names, since it is visible to every project."""
-    kinds = Counter(owner.ref.kind for owner in owners)
+def must_stay(node: Node, data: Sequence[NodeData]) -> bool:
+    """Return True if the node holds persistent data that nobody has agreed to abandon."""
+    is_abandoned = node.deleting and ABANDON_ANNOTATION in node.annotations
+    return any(item.persistent for item in data) and not is_abandoned
+
+
+def node_condition(node: Node, data: Sequence[NodeData]) -> Condition:
+    """Return the Retained condition. The message omits names, since it is visible to every project."""
+    kinds = Counter("volume" if item.ref.kind == "volume" else "job" for item in data)
     totals = " and ".join(counted(count, kind) for kind, count in kinds.items())
     message = (
-        f"is idle, but is retained because it holds volumes for {totals}. "
-        f"Run `rmctl why node/{node.name}` to see how to release it"
+        f"is retained because it holds the data of {totals}. Run `rmctl why node/{node.name}` to see how to release it"
     )
     return condition(RETAINED, True, "Volumes", message)
 

@@ -73,7 +73,7 @@ class InterruptionView:
     jobs: Mapping[Ref, Job] = field(default_factory=dict)
     """Jobs that are on the node, or were during an earlier reconcile."""
     holds_volumes: bool = False
-    """Whether any job or bundle has volumes on the node. This is only checked for a new notice."""
+    """Whether the node holds data. This is only checked for a new notice."""
 
 
 class InterruptionController:
@@ -103,7 +103,7 @@ class InterruptionController:
             jobs_on_node=owners,
             live_job_uids={instance.uid for instance in reader.instances(node=resource.name) if instance.alive},
             jobs=_find_jobs(owners | known, reader),
-            holds_volumes=is_new_notice and bool(reader.volume_owners_on(node.name)),
+            holds_volumes=is_new_notice and bool(reader.data_on(node.name)),
         )
 
     def decide(self, resource: Interruption, view: InterruptionView, facts: Facts) -> Decision:

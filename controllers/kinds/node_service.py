@@ -14,7 +14,6 @@ from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.scheduling.placement_requests import request_for
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import (
-    BUNDLE_LABEL,
     INSTANCE_FINALIZER,
     JOB_LABEL,
     JOBS_FINALIZER,
@@ -54,6 +53,7 @@ from rmctl.resources.kinds.node_service import (
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import AwaitedJob, Halt, RolloutProgress
 from rmctl.resources.kinds.template import Template, TemplateSpec
+from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin

@@ -7,11 +7,13 @@ from dataclasses import asdict, dataclass, replace
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.fleet.volumes import list_users
 from rmctl.controllers.kinds.drain import report
 from rmctl.controllers.kinds.drain.jobs import ObservedJob, name_of
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
 from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
 from rmctl.controllers.kinds.drain.view import observe_jobs, read_placement_inputs
+from rmctl.controllers.kinds.drain.volumes import read_volume_moves
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Urgency
 from rmctl.resources.canonical_json import Document
@@ -75,7 +77,10 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
             seen.job
             for name in terms
             for seen in jobs[name]
-            if seen.job and seen.needs_target(name) and seen.ref not in obstacles
+            if seen.job
+            and seen.needs_target(name)
+            and seen.ref not in obstacles
+            and not terms[name].volume_move_of(seen.ref)
         ]
         plans = replace(read_placement_inputs(moving, reader), fleet=fleet.view.copy())
         staying = [warning for name in terms for warning in _reservation_warnings(name, owners[name], reader)]
@@ -102,6 +107,7 @@ def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
         node,
         pool,
         reader.now,
+        volume_moves=read_volume_moves(name, spec, None, reader),
     )
 
 
@@ -112,15 +118,17 @@ def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader)
 
 
 def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
-    """Warn about stopped jobs whose volumes would be deleted when the drained instance is terminated.
-
-    Running jobs need no warning, because a running job with volumes blocks the drain.
-    """
-    node = terms.node
+    """Say what happens to the data on a drained instance, unless a running job blocks the drain because of it."""
+    node, moving = terms.node, {move.volume.ref for move in terms.volume_moves if not move.problem}
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
-        for owner in reader.volume_owners_on(node.name):
-            if owner.ref not in owners:
-                lost = f"terminating {node.name} deletes the volumes of {owner.display_name}"
+        staying = [data for data in reader.data_on(node.name) if data.ref not in moving]
+        if kept := next((data for data in staying if data.persistent), None):
+            yield f"{node.name} will not be terminated, because it holds {kept.describe()}; use --move-volumes"
+            return
+        for data in staying:
+            users = [job.ref for job in list_users(data.ref, reader)] if data.ref.kind == "volume" else [data.ref]
+            if set(users).isdisjoint(owners):
+                lost = f"terminating {node.name} deletes {data.describe()}"
                 yield f"{lost}; use --keep-node to keep the instance"
 
 
@@ -146,6 +154,8 @@ def _preview(
             warning=_grace_warning(seen, terms),
             obstacle="NoFit" if place.node is None else None,
         )
+    if volume_move := terms.volume_move_of(seen.ref):
+        return replace(preview, reason=f"will move with {volume_move.volume.ref}")
     move = seen.active_migration
     if move is not None and move.status.target_node not in (None, node):
         return replace(preview, target=move.status.target_node, reason=f"is already being moved by {move.ref}")

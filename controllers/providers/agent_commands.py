@@ -22,11 +22,15 @@ from typing import Literal
 from pydantic.alias_generators import to_camel
 
 from rmctl.controllers.providers.slot_commands import SlotCommand
+from rmctl.controllers.providers.volume_commands import CopyCommand, VolumeStream
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_entry import Container
 from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.quantities import milli
+from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.images import name_of
 from rmctl.resources.records.task_rows import TaskRow
 
 PLACEMENT_FIELDS = {
@@ -129,6 +133,9 @@ class StartJob(StartRequest):
     login: str = field(default="", repr=False)
     """USER:PASSWORD for the image's registry, if the job has a login secret."""
     files: tuple[File, ...] = ()
+    mounts: Mapping[str, Mount] = field(default_factory=dict)
+    """The copies to mount, by their names in `container.volumes`."""
+    keep_image_volumes: bool = False
 
     @property
     def capacity_milli(self) -> int:
@@ -189,14 +196,13 @@ class StopJob:
 
 @dataclass(frozen=True)
 class ForgetJob:
-    """Remove a deleted job's directory from the node, or with `volume`, a deleted bundle volume."""
+    """Remove a deleted job's directory from the node."""
 
     effect: str
     fingerprint: str
     project: str
     job: str
     job_uid: str
-    volume: str = ""
 
 
 @dataclass(frozen=True)
@@ -227,6 +233,7 @@ class OpenStream:
     request: str = field(repr=False)
     ping_seconds: float
     fingerprint: str = ""
+    volume: VolumeStream | None = None
 
 
 @dataclass(frozen=True)
@@ -317,6 +324,7 @@ Command = (
     | WriteFiles
     | PullImage
     | ReadOutput
+    | CopyCommand
 )
 
 
@@ -332,7 +340,10 @@ def start_command(
     request = effect.request
     values = {slot.name: request[key] for key, slot in _START_FIELDS if key in request or slot.default is MISSING}
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
-    values["spec"] = JobSpec.model_validate(request["spec"])
+    spec, mounts = JobSpec.model_validate(request["spec"]), request.get("mounts", {})
+    # An older agent deletes a bundle volume that it knows under another ID.
+    ids = {name: mounts.get(name, {}).get("firstClaim", claim) for name, claim in spec.volume_ids.items()}
+    values["spec"] = spec.model_copy(update={"volume_ids": ids}) if mounts else spec
     return StartJob(
         effect=effect.id,
         fingerprint=effect.fingerprint,
@@ -340,6 +351,13 @@ def start_command(
         secrets=secrets,
         login=login,
         files=files,
+        mounts={
+            name: Mount(CopyRef(mount["name"], request["project"], mount["volume"], mount["id"]), mount["create"])
+            for name, mount in mounts.items()
+        },
+        keep_image_volumes=spec.persistent_volumes
+        and spec.migration_strategy == "stopThenStart"
+        and effect.kind != "StartSlots",
         **values,
     )
 
@@ -355,6 +373,17 @@ def stop_command(effect: EffectRecord) -> StopJob:
 def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteFiles:
     number = Signals[f"SIG{effect.request['signal']}"]
     return WriteFiles(effect.id, effect.fingerprint, effect.request["instance"], files, int(number))
+
+
+def pull_request(job: Job) -> Document:
+    """Return the request that fetches the image and blobs of the job's current spec."""
+    container = job.spec.container or Container()
+    login = {} if container.login is None else {"login": container.login.model_dump(mode="json")}
+    digest = job.spec.image_digest
+    image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
+    blobs = {path: {"blob": file.blob} for path, file in job.spec.files.items() if file.blob}
+    request = {"image": image or "", "project": job.project, **login, **({"files": blobs} if blobs else {})}
+    return request | ({"always": True} if container.pull == "always" and digest is None else {})
 
 
 def pull_command(effect: EffectRecord, login: str = "") -> PullImage:

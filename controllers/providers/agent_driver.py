@@ -26,6 +26,11 @@ from rmctl.controllers.providers.agent_commands import (
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, instances_of, slot_commands
+from rmctl.controllers.providers.volume_commands import (
+    COPY_EFFECTS,
+    Secrets,
+    copy_command,
+)
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
@@ -78,10 +83,6 @@ ENDING = frozenset({"stopping", "exited"})
 ENDED = frozenset({"terminated", "released"})
 """The phases of a node that no longer exists."""
 DISCONNECTED = Unknown("the stream closed before a response arrived")
-
-Secrets = Callable[[str, str, str], str | None]
-"""Returns the value for (project, secret, key)."""
-
 
 ResponseCallback = Callable[[ApplyResult], None]
 
@@ -232,7 +233,8 @@ class AgentDriver:
     safe: Mapping[str, Safety] = MappingProxyType(
         {
             **dict.fromkeys(
-                (START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE, START_SLOTS, RUN_TASKS), "token"
+                (START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE, START_SLOTS, RUN_TASKS, *COPY_EFFECTS),
+                "token",
             ),
             PULL: "condition",
             CHECK: "condition",
@@ -266,6 +268,10 @@ class AgentDriver:
             return Absent()  # resending is harmless, and reports the progress
         if effect.kind in (START_SLOTS, RUN_TASKS):
             return self._observe_slots(effect, reader)
+        if effect.kind in COPY_EFFECTS:
+            node = reader.find(Ref("node", effect.target))
+            is_gone = node is None or node.status.phase in ENDED
+            return Rejected(f"{effect.target} no longer exists", CANCELLED) if is_gone else Absent()
         instance = _instance(effect, reader)
         if (
             effect.kind in UNAPPLIED_STATES
@@ -355,6 +361,8 @@ class AgentDriver:
                     return handover_command(effect, "apply")
                 case "ResumeOutput":
                     return handover_command(effect, "resume")
+                case kind if kind in COPY_EFFECTS:
+                    return copy_command(effect, self._secrets)
                 case other:
                     return Rejected(f"agents do not support the effect {other}", UNSUPPORTED)
         except (KeyError, ValueError) as error:
@@ -415,7 +423,7 @@ class AgentDriver:
 
 def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     """Set an Applied response's reference to the instance or image that the effect targets."""
-    if effect.kind == PAUSE or not isinstance(response, Applied):
+    if effect.kind in (PAUSE, *COPY_EFFECTS) or not isinstance(response, Applied):
         return response
     if effect.kind in (START_SLOTS, RUN_TASKS):
         return Applied(effect.key)

@@ -40,6 +40,7 @@ from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
+from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
 from rmctl.resources.values import cache_last
@@ -193,6 +194,7 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
     labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
     labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}
     labels |= {driver_label(STREAMS): ANY_VALUE for spec in group if spec.interactive or spec.writable_directory}
+    labels |= {driver_label(VOLUMES_DRIVER): ANY_VALUE for spec in group if spec.used_volumes}
     containers = (spec.container for spec in group if spec.container is not None)
     return labels | {permission_label(name): ANY_VALUE for container in containers for name in container.permissions}
 

@@ -27,7 +27,15 @@ from rmctl.resources.kinds.job_entry import EXPECTED_ENV_NAME, GivenWork, JobEnt
 from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references, reference_of
 from rmctl.resources.kinds.template import TemplateSpec
-from rmctl.resources.labels import HAS_DEPENDENCIES, SCHEDULE_LABEL, USES_OTHERS, after_label, uses_label
+from rmctl.resources.labels import (
+    BUNDLE_LABEL,
+    HAS_DEPENDENCIES,
+    SCHEDULE_LABEL,
+    USES_OTHERS,
+    USES_VOLUMES,
+    after_label,
+    uses_label,
+)
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -36,7 +44,6 @@ INSTANCE_FINALIZER = "rmctl/instance"
 """Remains on a job until none of its instances can still be running."""
 JOBS_FINALIZER = "rmctl/jobs"
 """Remains on a bundle or node service until all its jobs are deleted."""
-BUNDLE_LABEL = "rmctl/bundle"
 ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
@@ -66,6 +73,7 @@ PROCESS_FIELDS = {
     "gang_size",
     "network",
     "bundle_volumes",
+    "used_volumes",
 }
 FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """The failure policy fields. Changing them does not restart a running instance."""
@@ -157,7 +165,7 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
             errors.append(FieldError(f"spec.jobs[{index}].{probe_error[0]}", probe_error[1]))
     sharing = sharing_entries(spec, merged)
     rules = _rules_of_jobs(spec, sharing)
-    if sharing:
+    if sharing or spec.persistent_volumes:
         merged = [{**work, **replica_fields(spec, merged, index)} for index, work in enumerate(merged)]
     expected = [
         job
@@ -326,6 +334,7 @@ def _job(
         ROLE_LABEL: key.role,
         JOB_LABEL: key.job,
         TEMPLATE_LABEL: document["template"],
+        **({USES_VOLUMES: "true"} if parsed.used_volumes else {}),
         **({SCHEDULE_LABEL: "true"} if parsed.is_cron else {}),
     }
     return ExpectedJob(key, index, document, parsed, labels)

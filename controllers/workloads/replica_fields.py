@@ -24,17 +24,20 @@ def sharing_entries(spec: BundleSpec, merged: Sequence[Document]) -> tuple[str, 
 
 def replica_fields(spec: BundleSpec, merged: Sequence[Document], index: int) -> Document:
     """Return the fields that the bundle's `network` and `volumes` set in the jobs of one entry."""
+    mounted = _mounted_volumes(spec, merged[index])
     fields = {
         "network": spec.network,
         "hostNames": _host_names(spec, merged) if _joins_network(spec, merged[index]) else None,
-        "bundleVolumes": _mounted_volumes(spec, merged[index]),
+        "bundleVolumes": mounted,
+        "usedVolumes": {volume.name: volume.use for volume in spec.volumes if volume.use and volume.name in mounted},
+        "persistentVolumes": spec.persistent_volumes and "image" in merged[index],
     }
     return {name: value for name, value in fields.items() if value}
 
 
 def _mounted_volumes(spec: BundleSpec, work: Document) -> list[str]:
     sources = work.get("container", {}).get("volumes", {}).values()
-    return sorted({split_mode(source)[0] for source in sources}.intersection(spec.volumes))
+    return sorted({split_mode(source)[0] for source in sources}.intersection(spec.volume_names))
 
 
 def _joins_network(spec: BundleSpec, work: Document) -> bool:

@@ -86,11 +86,14 @@ def jobs_wanted(field: Field, spec: Document) -> int:
 def reverted(current: Document, earlier: Document, fields: Collection[str]) -> Document:
     """Return the current spec with the earlier values of these fields.
 
-    Bundle volumes are only added, since removing one deletes its data.
+    Bundle volumes are only added, since removing one retires its data.
     """
     spec = _with_values(current, earlier, {name for name in (*current, *earlier) if name in fields})
     if "volumes" in fields:
-        spec["volumes"] = list(dict.fromkeys((*earlier.get("volumes", ()), *current.get("volumes", ()))))
+        by_name: Document = {}
+        for volume in (*earlier.get("volumes", ()), *current.get("volumes", ())):
+            by_name.setdefault(volume if isinstance(volume, str) else volume["name"], volume)
+        spec["volumes"] = list(by_name.values())
     if "job" in current:
         names = {name for name in (*current["job"], *earlier["job"]) if str(Field(name, in_job=True)) in fields}
         spec["job"] = _with_values(current["job"], earlier["job"], names)

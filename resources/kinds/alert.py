@@ -17,6 +17,8 @@ from rmctl.resources.selectors import SelectorError, parse
 DEFAULT_DELAYS: dict[str, float] = {
     "Available": 30,
     "Lost": 30,
+    "Unclaimed": 30,
+    "WritesLost": 0,
     "RepeatedExit": 30,
     "RunFailed": 0,
     "RemediationHeld": 0,

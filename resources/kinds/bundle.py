@@ -5,15 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE, REFUSED_FIELDS, JobEntry, VolumeNames
+from rmctl.resources.kinds.job_entry import (
+    MAX_JOBS_PER_BUNDLE,
+    MAX_VOLUMES,
+    REFUSED_FIELDS,
+    JobEntry,
+    VolumeName,
+    check_volume_name,
+)
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
+from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by, quoted
+from rmctl.resources.names import VOLUME_RULE, volume_name
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -54,6 +62,25 @@ class UpdateRule(UpdatePolicy):
     """The rollout halts if the updated jobs do not become ready within this time."""
 
 
+def _stored_volume_name(name: str) -> str:
+    if (stored := volume_name(name)) is None:
+        raise ValueError(f"{quoted(name)} is not a volume's name; {VOLUME_RULE}")
+    return stored
+
+
+class BundleVolume(Frozen):
+    """A volume that the jobs of a replica share. A string is short for `{name: STRING}`."""
+
+    name: VolumeName
+    """The name under which the jobs mount the volume."""
+    use: Annotated[Text, AfterValidator(_stored_volume_name)] | None = None
+    """An existing volume of the project to mount, instead of BUNDLE/ROLE/NAME."""
+
+
+def _named_volume(value: object) -> object:
+    return {"name": check_volume_name(value)} if isinstance(value, str) else value
+
+
 class BundleSpec(Spec):
     """A set of jobs that are deployed together, as a primary replica and an optional backup replica."""
 
@@ -75,9 +102,15 @@ class BundleSpec(Spec):
     network: Literal["private"] | None = None
     """`private` runs all jobs of a replica on one node. Containers that do not set `container.network` share a network
     on which their job names are host names, and only `requiredHostPorts` are published."""
-    volumes: VolumeNames = ()
+    volumes: Annotated[
+        tuple[Annotated[BundleVolume, BeforeValidator(_named_volume, json_schema_input_type=Text | BundleVolume)], ...],
+        Field(max_length=MAX_VOLUMES),
+    ] = ()
     """Volumes that belong to the replica rather than to one job. The jobs that mount them share their data, and run on
-    one node. Removing a name deletes its volume."""
+    one node."""
+    persistent_volumes: Bool = False
+    """Keep the jobs' volumes until they are deleted by name. Otherwise, a volume's data is retired when its job, its
+    name in `volumes` or the bundle is removed."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
     """Pending jobs with a higher priority are scheduled first. Priority never preempts running jobs. A smaller job
     that fits is scheduled ahead of one that does not, unless the pool has `queue.backfill`."""
@@ -130,6 +163,20 @@ class BundleSpec(Spec):
         if problem is not None:
             raise InvalidField(f"jobs[{sizes.index(max(sizes))}].files", problem)
         return self
+
+    @model_validator(mode="after")
+    def _volumes(self) -> BundleSpec:
+        for index, volume in enumerate(self.volumes):
+            if self.volume_names.count(volume.name) > 1:
+                raise InvalidField("volumes", f'duplicate value "{volume.name}"')
+            if volume.use is not None and self.resilience_policy is not None:
+                problem = "cannot be combined with resiliencePolicy, because both replicas would write to one volume"
+                raise InvalidField(f"volumes[{index}].use", problem)
+        return self
+
+    @property
+    def volume_names(self) -> tuple[str, ...]:
+        return tuple(volume.name for volume in self.volumes)
 
     @property
     def replica_count(self) -> int:

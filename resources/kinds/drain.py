@@ -57,6 +57,8 @@ class DrainSpec(Spec):
     """Migration strategies for individual jobs, by BUNDLE/ROLE/JOB. They take precedence over `strategy`."""
     when_empty: Literal["terminate", "keep"] = "terminate"
     """Whether to terminate the instance once the node is empty. Self-registered machines are never terminated."""
+    move_volumes: Bool = False
+    """Move the node's volumes too, each with its jobs. Otherwise, only volumes with `movable` are moved."""
     cancel: Cancel | None = None
     """Cancels the drain. Set by `rmctl uncordon`."""
 

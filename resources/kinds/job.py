@@ -25,7 +25,7 @@ from rmctl.resources.resource import Resource, Spec, Status
 REFUSAL_SECONDS = 3600.0
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
 
-WAITING_REASONS = frozenset({"WaitingForJob", "WaitingForGang", "WaitingForReservation"})
+WAITING_REASONS = frozenset({"WaitingForJob", "WaitingForGang", "WaitingForReservation", "WaitingForVolume"})
 """The Ready reasons of a pending job that is not competing for capacity yet."""
 
 
@@ -91,6 +91,10 @@ class JobSpec(Work, Spec):
     """The bundle's `volumes` that the job mounts."""
     volume_ids: dict[Text, Text] = Field(default_factory=dict)
     """The ID of each of `bundleVolumes`, from the bundle's status."""
+    used_volumes: dict[Text, Text] = Field(default_factory=dict)
+    """The `use` of each of `bundleVolumes` that has one."""
+    persistent_volumes: Bool = False
+    """The bundle's `persistentVolumes`."""
     data_node: Text | None = None
     """The node that holds the replica's data, from the bundle's status."""
     exclusive: Bool = False
@@ -178,6 +182,18 @@ class JobSpec(Work, Spec):
         return tuple(name for name in names if name not in self.bundle_volumes)
 
     @property
+    def volumes(self) -> dict[str, str]:
+        """The stored name of each volume that the job mounts, by its name in `container.volumes`."""
+        replica = f"{self.bundle}.{self.role}"
+        shared = {name: self.used_volumes.get(name, f"{replica}.{name}") for name in self.bundle_volumes}
+        return shared | {name: f"{replica}.{self.job_name}.{name}" for name in self.own_volumes}
+
+    @property
+    def keeps_directories(self) -> bool:
+        """Whether the job writes to a host directory that ties its replica to the node."""
+        return self.container is not None and bool(self.network and self.container.writable_directories)
+
+    @property
     def keeps_data(self) -> bool:
         """Whether the job stores data that ties it to its node: a volume, or a directory under `network: private`."""
         return bool(self.bundle_volumes) or self.keeps_own_data
@@ -185,8 +201,7 @@ class JobSpec(Work, Spec):
     @property
     def keeps_own_data(self) -> bool:
         """Whether the job stores such data outside its bundle volumes."""
-        container = self.container
-        return container is not None and bool(self.own_volumes or (self.network and container.writable_directories))
+        return bool(self.own_volumes) or self.keeps_directories
 
     @property
     def is_placed_early(self) -> bool:
@@ -675,6 +690,10 @@ class JobStatus(Status):
     """The node that has pre-pulled the image for the next run. Cleared once that run is scheduled."""
     data_node: str | None = None
     """The node that holds the job's named volumes. The job cannot run on any other node."""
+    volumes: tuple[str, ...] = ()
+    """The stored names of the volumes that the job names, and of its own volumes that it no longer mounts."""
+    resuming: bool = False
+    """Whether a volume's operation has stopped the job, which may start again even if the volume's node is cordoned."""
     shares_replica: bool = False
     """Whether the current run uses the replica's private network or a bundle volume."""
     history_generation: int = 0
@@ -729,6 +748,10 @@ class Job(Resource[JobSpec, JobStatus]):
         """Return the blocker message recorded for this condition reason, or "" if there is none."""
         blocker = self.status.blocker
         return blocker.message if blocker is not None and blocker.reason == reason else ""
+
+    def claim_on(self, name: str) -> str:
+        """Return the ID that ties the data of a scoped volume, given by its name in the container, to its owner."""
+        return self.spec.volume_ids.get(name, self.uid)
 
     @property
     def is_queued(self) -> bool:

@@ -29,7 +29,7 @@ from rmctl.resources.kinds.job_files import Files, ReloadSignal, Revision
 from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
-from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
+from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
@@ -43,7 +43,6 @@ DEFAULT_PROBE_TIMEOUT_SECONDS = 5
 MAX_JOBS_PER_BUNDLE = 64
 """Maximum number of jobs per bundle replica."""
 MAX_VOLUMES = 256
-VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 CONTAINER_ENV_NAME = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*", re.ASCII)
 RESERVED_ENV = ("RM_", "NORSK_")
@@ -181,7 +180,7 @@ def _volumes(value: dict[str, str]) -> dict[str, str]:
     return value
 
 
-def _volume_name(value: str) -> str:
+def check_volume_name(value: str) -> str:
     if not VOLUME.fullmatch(value):
         raise ValueError(f'"{value}" must be up to 63 of a-z, 0-9, - and _, and start and end with a letter or digit')
     return value
@@ -200,9 +199,7 @@ Environment = Annotated[dict[Text, PlainText], AfterValidator(_environment)]
 Port = Annotated[Text, AfterValidator(_port)]
 Ports = Annotated[tuple[Port, ...], AfterValidator(_distinct_ports)]
 Names = Annotated[tuple[Text, ...], AfterValidator(_distinct)]
-VolumeNames = Annotated[
-    tuple[Annotated[Text, AfterValidator(_volume_name)], ...], AfterValidator(_distinct), Field(max_length=MAX_VOLUMES)
-]
+VolumeName = Annotated[Text, AfterValidator(check_volume_name)]
 Capabilities = Annotated[tuple[Annotated[Text, AfterValidator(_capability)], ...], AfterValidator(_distinct)]
 Cores = Annotated[Count, Field(le=100_000)]
 Memory = Annotated[Count, Field(le=MAX_MEMORY_MIB)]

@@ -18,6 +18,7 @@ from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int,
 from rmctl.resources.records.permissions import check_permission
 from rmctl.resources.resource import Resource, Spec, Status
 
+RETIRED_VOLUME_DAYS = 7
 LEAD_SECONDS = 300.0
 """The assumed boot time of a cloud instance, unless its tier overrides it."""
 FENCE_MARGIN_SECONDS = 20.0
@@ -396,6 +397,8 @@ class PoolSpec(Spec):
     """Limits on launching instances."""
     health: Health = Health()
     """Health thresholds for nodes and devices."""
+    retired_volume_days: Annotated[Number, Field(ge=0, le=3650)] = RETIRED_VOLUME_DAYS
+    """How long a node keeps the data of a scoped volume after its job or bundle has been removed."""
     queue: QueuePolicy | None = None
     """Backfill, fair share and project limits. If set, even to `{}`, a job that would fit on an empty node is reported
     as queued rather than as unschedulable."""

@@ -81,6 +81,8 @@ class NodeFacts:
     silent_seconds: float = 0.0
     epoch: int = 0
     """The database epoch at the last accepted Hello. After a restore, it is stale until the node reconnects."""
+    reports_copies: bool = False
+    """Whether the agent has listed its copies of volumes since it last connected."""
     mismatch: DatabaseMismatch | None = None
     """Why the node's agent has been rejected since its last accepted Hello message, if it has been."""
 

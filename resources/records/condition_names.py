@@ -24,5 +24,6 @@ CONDITION_NAMES = frozenset(
     Complete TimeLimit DependencyFailed WaitingForJob GangFailed WaitingForGang WaitingForReservation
     DependencyBlocked ProjectLimit Queued
     OutputPaused WaitingForNode
+    Filling InUse New Restored Unclaimed Unused WaitingForVolume WritesLost
     """.split()
 )

@@ -153,7 +153,7 @@ def scalars(allocation: Allocation) -> tuple[tuple[str, int], ...]:
     )
 
 
-def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = None) -> None:
+def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = None, *, resumes: bool = False) -> None:
     """Allocate capacity on a node. Reserving the same allocation again is a no-op.
 
     Raises InsufficientCapacity with a message that names what the node lacks.
@@ -168,7 +168,7 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
         return
     own_taint = "" if allocation.tenant is None else f"dedicated={allocation.tenant}"
     block_params = {"n": allocation.node, "own": own_taint, "lease": int(allocation.lease)}
-    block_params |= {"leased": int(_in_leased_node(tx, allocation)), "service": int(allocation.service)}
+    block_params |= {"leased": int(_in_leased_node(tx, allocation)), "service": int(allocation.service or resumes)}
     if block_rows(tx, allocation.node) and tx.execute(_blocking_reason, block_params).first() is not None:
         raise InsufficientCapacity(allocation.node, f"{allocation.node} is no longer schedulable")
     missing = missing_label(tx, allocation.node, labels or {})

@@ -1,20 +1,22 @@
-"""Finds the jobs and bundles whose data is on a node.
-
-The ledger cannot answer this, because a stopped job has no allocation.
-"""
+"""Stores the copies that nodes report, and finds the data on a node, which the ledger knows nothing about."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from typing import NamedTuple
 
-from sqlalchemy import bindparam, select
+from sqlalchemy import bindparam, delete, insert, select
 
-from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, job_display_name
+from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.names import Ref
+from rmctl.resources.records.copies import CopyRef, CopyReport
 from rmctl.store import resource_rows
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import resources
+from rmctl.store.db.tables import resources, volume_copies
 from rmctl.store.db.transaction import Tx
 
 _mentioning = prepared(
@@ -22,40 +24,76 @@ _mentioning = prepared(
     .where(resources.c.kind == bindparam("kind"), resources.c.status.like(bindparam("pattern")))
     .order_by(resources.c.project, resources.c.name)
 )
+_reports = select(volume_copies).order_by(volume_copies.c.node, volume_copies.c.name)
+_reports_on = prepared(_reports.where(volume_copies.c.node == bindparam("n")))
+_reports_of = prepared(
+    _reports.where(volume_copies.c.project == bindparam("p"), volume_copies.c.volume == bindparam("v"))
+)
 
 
-class VolumeOwner(NamedTuple):
-    """A job or bundle, and the names of its volumes on one node."""
+class NodeData(NamedTuple):
+    """A volume that needs a node, or a job whose host directories are on it."""
 
     ref: Ref
-    volumes: tuple[str, ...]
-
-    @property
-    def display_name(self) -> str:
-        return job_display_name(self.ref.name) if self.ref.kind == "job" else self.ref.name
+    persistent: bool = False
+    prefix: str = ""
+    """Which part of the resource's data is on the node, if not all."""
 
     def describe(self) -> str:
         project = "" if self.ref.project == "default" else f" in project {self.ref.project}"
-        return f"{self.ref.kind}/{self.display_name}{project}"
+        return f"{self.prefix}{self.ref}{project}"
 
 
-def list_owners_on(tx: Tx, node: str) -> tuple[VolumeOwner, ...]:
-    """Return the jobs that have data on the node, and the bundles that have other volumes there.
-
-    This scans all jobs and bundles, but parses only those whose status mentions the node. Raises Corrupt rather than
-    skipping a resource that cannot be read.
-    """
-    rows = (
-        row for kind in ("job", "bundle") for row in tx.execute(_mentioning, {"kind": kind, "pattern": f'%"{node}"%'})
+def list_data_on(tx: Tx, node: str) -> tuple[NodeData, ...]:
+    """Return the data that would be lost with the node. Raises Corrupt rather than skipping a damaged resource."""
+    volumes = (
+        NodeData(volume.ref, volume.is_persistent, "" if volume.node == node else "a copy of ")
+        for volume in list_on(tx, node)
+        if volume.needs(node)
     )
-    owners: list[VolumeOwner] = []
-    mounted: set[str] = set()
-    for resource in map(resource_rows.resource_of, rows):
-        if isinstance(resource, Job) and resource.volume_node == node and resource.spec.container is not None:
-            owners.append(VolumeOwner(resource.ref, resource.spec.container.data_sources))
-            mounted.update(resource.spec.volume_ids.values())
-        elif isinstance(resource, Bundle):
-            replicas = (data for data in resource.status.data.values() if data.node == node)
-            names = {name for data in replicas for name, volume_id in data.volumes.items() if volume_id not in mounted}
-            owners += [VolumeOwner(resource.ref, tuple(sorted(names)))] if names else []
-    return tuple(owners)
+    jobs = (job for job in _list_mentioning(tx, "job", node) if isinstance(job, Job) and job.volume_node == node)
+    return (*volumes, *(NodeData(job.ref, prefix="the directories of ") for job in jobs if job.spec.keeps_directories))
+
+
+def list_on(tx: Tx, node: str) -> list[Volume]:
+    """Return the volumes that have a copy on the node. Raises Corrupt."""
+    volumes = (volume for volume in _list_mentioning(tx, "volume", node) if isinstance(volume, Volume))
+    return [volume for volume in volumes if any(copy.node == node for copy in volume.status.copies)]
+
+
+def list_refs_on(tx: Tx, node: str) -> list[Ref]:
+    """Return the volumes whose status mentions the node, even if they are damaged."""
+    rows = tx.execute(_mentioning, {"kind": "volume", "pattern": f'%"{node}"%'})
+    return [Ref(row.kind, row.name, row.project) for row in rows]
+
+
+def _list_mentioning(tx: Tx, kind: str, node: str) -> Iterator[object]:
+    """Scan the kind, but parse only the resources whose status mentions the node."""
+    return map(resource_rows.resource_of, tx.execute(_mentioning, {"kind": kind, "pattern": f'%"{node}"%'}).all())
+
+
+def replace_reports(tx: Tx, node: str, reports: Mapping[CopyReport, Ref]) -> list[Ref]:
+    """Store all the copies on a node, each with its volume, and return the volumes whose reports have changed."""
+    rows = tx.execute(_reports_on, {"n": node})
+    before = {(row.name, row.project, row.volume, row.report) for row in rows}
+    by_name = {report.copy.name: (ref.project, ref.name, canonical(asdict(report))) for report, ref in reports.items()}
+    after = {(name, *fields) for name, fields in by_name.items()}
+    for name, *_ in sorted(before - after):
+        tx.write(delete(volume_copies).where(volume_copies.c.node == node, volume_copies.c.name == name))
+    for name, project, volume, report in sorted(after - before):
+        tx.write(insert(volume_copies).values(node=node, name=name, project=project, volume=volume, report=report))
+    return sorted({Ref("volume", volume, project) for _, project, volume, _ in before ^ after})
+
+
+def list_reports(tx: Tx, volume: Ref) -> list[tuple[str, CopyReport]]:
+    """Return the reported copies of a volume, each with its node."""
+    rows = (
+        (row.node, json.loads(row.report)) for row in tx.execute(_reports_of, {"p": volume.project, "v": volume.name})
+    )
+    return [(node, CopyReport(**fields | {"copy": CopyRef(**fields["copy"])})) for node, fields in rows]
+
+
+def find_owner(tx: Tx, node: str, name: str) -> Ref | None:
+    """Return the volume that the node reports this engine volume as a copy of."""
+    rows = tx.execute(_reports_on, {"n": node})
+    return next((Ref("volume", row.volume, row.project) for row in rows if row.name == name), None)

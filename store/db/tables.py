@@ -492,6 +492,15 @@ node_samples = Table(
     Column("at", Double, nullable=False),
     Column("samples", LargeBinary, nullable=False),
 )
+volume_copies = Table(
+    "volume_copies",
+    metadata,
+    Column("node", Text, primary_key=True),
+    Column("name", Text, primary_key=True),
+    Column("project", Text, nullable=False),
+    Column("volume", Text, nullable=False, index=True),
+    Column("report", Text, nullable=False),
+)
 job_consumption = Table(
     "job_consumption",
     metadata,

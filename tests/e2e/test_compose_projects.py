@@ -182,10 +182,11 @@ def test_a_volume_passes_data_between_services_and_is_only_deleted_on_request(sh
     assert (written.out, written.code, "Read-only file system" in written.err) == ("x\n", 1, True)
 
     shop.write()
-    refused = shop.rmctl("apply", "-f", "compose.yaml")
-    assert (refused.code, "--delete-volumes" in refused.err) == (2, True), refused.err
+    assert "mounts volume/shop/primary/data any more; its data is kept" in shop.rmctl("apply", "-f", "compose.yaml").err
+    shop.write(web="volumes: [data:/data]", rest="volumes: {data: }")
+    shop.apply()
     assert shop.shell("web", "cat /data/x").out == "x\n"
-    shop.apply("--delete-volumes")
+    shop.ok("delete", "-f", "compose.yaml", "--delete-volumes", "--wait")
     until(shop.host().volumes, lambda names: not names)
 
 

@@ -17,6 +17,7 @@ from rmctl.controllers.workloads.expansion import expand
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.replica_data import ReplicaData
+from rmctl.resources.kinds.volume import Copy, VolumeStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import secret_retention, secrets
@@ -26,7 +27,7 @@ from rmctl.store.db.tables import metadata
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_pool
 from tests.support.cli_runs import CliResult
-from tests.support.http_serving import API, ApiServer, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 pytestmark = pytest.mark.quick
 PASSWORD = "correct-horse"
@@ -75,7 +76,7 @@ class Shop:
                 ref = Ref("job", job.key.wire, "default")
                 resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid, status=running)
             status = {
-                "data": {"primary": ReplicaData(node="mybox", volumes=dict.fromkeys(bundle.spec.volumes, "id"))},
+                "data": {"primary": ReplicaData(node="mybox", volumes=dict.fromkeys(bundle.spec.volume_names, "id"))},
                 "conditions": tuple(entry.model_copy(update={"observed_generation": 1}) for entry in conditions),
                 "observed_generation": 1,
             }
@@ -316,6 +317,15 @@ volumes: {data: {}}
 """
 
 
+def start_with_scoped_volumes(shop: Shop) -> None:
+    """Start the bundle as a release without persistent volumes would have."""
+    write("compose.yaml", WITH_DATA)
+    assert shop.rmctl("apply -f compose.yaml").code == 0
+    scoped = {"spec": {"persistentVolumes": None}}
+    assert shop.server.patch("namespaces/default/bundles/shop", scoped, fieldManager="rmctl").is_success
+    shop.start_jobs()
+
+
 @pytest.mark.parametrize(
     ("removed", "volume"),
     [
@@ -324,10 +334,8 @@ volumes: {data: {}}
     ],
     ids=["named", "anonymous"],
 )
-def test_apply_deletes_data_only_with_delete_volumes(shop: Shop, removed: str, volume: str) -> None:
-    write("compose.yaml", WITH_DATA)
-    assert shop.rmctl("apply -f compose.yaml").code == 0
-    shop.start_jobs()
+def test_apply_removes_scoped_volumes_only_with_delete_volumes(shop: Shop, removed: str, volume: str) -> None:
+    start_with_scoped_volumes(shop)
     before = shop.spec()
     write("compose.yaml", WITH_DATA.replace(removed, ""))
     write(".env", "DB_PASSWORD=battery-staple\n")
@@ -347,10 +355,35 @@ def test_apply_deletes_data_only_with_delete_volumes(shop: Shop, removed: str, v
     assert shop.spec() != before
 
 
-def test_delete_deletes_data_only_with_delete_volumes(shop: Shop) -> None:
+def test_a_compose_file_keeps_its_persistent_volumes_without_a_flag(shop: Shop) -> None:
     write("compose.yaml", WITH_DATA)
     assert shop.rmctl("apply -f compose.yaml").code == 0
     shop.start_jobs()
+    for name in ("shop/data", "shop/primary/cache/cache-4f7cfe6f"):
+        assert shop.server.apply(a_document("volume", name, {})).is_success
+    write("compose.yaml", WITH_DATA.replace("volumes: [data:/data], ", ""))
+    assert shop.rmctl("apply -f compose.yaml").code == shop.rmctl("delete -f compose.yaml --no-wait").code == 0
+
+
+def test_a_named_volume_is_created_once_unless_it_is_external_or_its_key_has_data(shop: Shop) -> None:
+    write("compose.yaml", WITH_DATA.replace("{data: {}}", "{data: {name: orders, external: true}}"))
+    missing = shop.rmctl("apply -f compose.yaml")
+    assert (missing.code, "the external volume/orders does not exist" in missing.err) == (2, True)
+    write("compose.yaml", WITH_DATA.replace("{data: {}}", "{data: {name: orders}}"))
+    assert "volume/orders created" in shop.rmctl("apply -f compose.yaml").out
+    assert "volume/orders" not in shop.rmctl("apply -f compose.yaml").out
+    assert shop.spec()["volumes"] == [{"name": "data", "use": "orders"}]
+
+    status = VolumeStatus(copies=(Copy(id="1", node="mybox", name="old", state="current", since=0),))
+    shop.server.store.write(
+        lambda tx: resources.create(tx, Ref("volume", "shop.primary.data", "default"), {}, status=status)
+    )
+    assert "volume/shop/primary/data already has data" in shop.rmctl("apply -f compose.yaml").err
+    assert shop.spec()["volumes"] == ["data"]
+
+
+def test_delete_removes_scoped_volumes_only_with_delete_volumes(shop: Shop) -> None:
+    start_with_scoped_volumes(shop)
     volumes = "volume data of shop/primary, volume cache-4f7cfe6f of shop/primary/cache"
     for flags in ("", "--force --reason cleanup"):
         result = shop.rmctl(f"delete -f compose.yaml {flags}")

@@ -8,9 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs.job_data import JobData
-from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
 from rmctl.resources.records.effect import Applied
 from tests.support import container_engine
@@ -28,13 +25,13 @@ LEAVE_FILES = """echo found: $(busybox find /rmctl /data -type f)
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with an_engine(tmp_path_factory.mktemp("site")) as running:
-        running.push_shell(f"{running.registry}/shell:1")
+        running.push_shell(f"{running.registry}/shell:1", volume="/data")
         yield running
 
 
 def a_job(world: World, site: Site, link: Path) -> StartJob:
     command = ["sh", "-c", LEAVE_FILES.format(link=link)]
-    return world.job(image=f"{site.registry}/shell:1", command=command, container={"volumes": {"/data": "data"}})
+    return replace(world.job(image=f"{site.registry}/shell:1", command=command), keep_image_volumes=True)
 
 
 async def run(world: World, job: StartJob) -> bytes:
@@ -73,17 +70,11 @@ async def test_a_new_job_does_not_get_a_volume_that_outlasted_an_engine_outage(
     link.unlink()
     await forget(world, old)
     assert "cannot remove the data of a deleted job; will retry" in agent.log_text
-    assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"]
+    (volume,) = site.podman("volume", "ls", "--quiet").split()
 
     link.symlink_to(site.socket)
     new = replace(a_job(world, site, tmp_path), job=old.job)
     assert await run(world, new) == b"found:\n"
-    await JobData(agent.data, ImageManager(f"unix:{link}"), UnclaimedVolumes()).sweep()
-    assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"], (
-        "the new job's volume must be retained"
-    )
-
-    link.unlink()
+    assert site.podman("volume", "ls", "--quiet").split() == [volume]
     await forget(world, new)
-    await JobData(agent.data, ImageManager(f"unix:{site.socket}"), UnclaimedVolumes()).sweep()
     assert site.podman("volume", "ls", "--quiet") == ""

@@ -46,7 +46,7 @@ async def output(world: World, job: StartJob) -> str:
     return tail.text.decode().strip()
 
 
-async def test_a_volume_survives_restarts_and_is_deleted_with_its_job(world: World, site: Site):
+async def test_a_volume_of_an_older_server_survives_restarts_and_its_job(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     code = "echo x >>/var/lib/db/rows; busybox wc -l </var/lib/db/rows"
     job = a_job(world, site, code, container={"volumes": {"/var/lib/db": "data"}})
@@ -56,9 +56,8 @@ async def test_a_volume_survives_restarts_and_is_deleted_with_its_job(world: Wor
     await start(world, retry)
     await world.state(retry, "exited")
     assert (await world.tail(retry, lambda text: text == b"2\n")).text == b"2\n"
-    assert site.podman("volume", "ls", "--quiet").split() == [f"{job.job}.data"]
     await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
-    assert site.podman("volume", "ls", "--quiet") == ""
+    assert site.podman("volume", "rm", "--all").split() == [f"{job.job}.data"]
 
 
 async def test_a_host_directory_is_mounted_only_if_the_agent_shares_it(world: World, site: Site, tmp_path: Path):
@@ -177,7 +176,7 @@ async def test_a_container_gets_no_swap_and_owns_its_new_volume(world: World, si
     limits = site.podman("inspect", "--format", "{{.HostConfig.Memory}} {{.HostConfig.MemorySwap}}", job.instance)
     await world.stop(job, grace=0)
     await world.state(job, "exited")
-    await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
+    site.podman("volume", "rm", "--all", "--force")
     assert (tail.text, limits.split()) == (b"written\n", [str(64 * 2**20)] * 2)
 
 

@@ -40,6 +40,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
     "spare-pool": {"pool": "local", "targetCount": 2, "shape": {"instanceType": "m5.large", "region": "here"}},
     "template": {"images": ["a", "\u00fc\u2028\x7f"]},
     "schedule": {"cron": "0 8 * * *", "wakes": WAKES},
+    "volume": {"backup": {"to": "/backups", "secret": "backups", "keep": {"daily": 7}}},
     "webhook": {"secret": {"secret": "hooks", "key": "one"}, "wakes": WAKES},
     "node-service": {"pools": "all", "job": {"command": ["ship"], "requirements": {"requiredCapacity": 0.5}}},
     "alert": {"to": [{"mail": "ops@example.org"}], "after": {"Stalled": 1.5}},

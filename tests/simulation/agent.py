@@ -14,7 +14,6 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import (
     CheckProgram,
     Command,
-    ForgetJob,
     Handover,
     PullImage,
     RunTasks,
@@ -24,6 +23,7 @@ from rmctl.controllers.providers.agent_commands import (
     StopJob,
     WriteFiles,
 )
+from rmctl.controllers.providers.volume_commands import BackUp, CopyCommand, FillCopy
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import (
     INVALID_SPEC,
@@ -44,7 +44,8 @@ from tests.simulation.images import MISSING_IMAGE
 from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
 from tests.simulation.network import Ack, Beat, Link, Result, Session
 from tests.simulation.scheduler import FairLock
-from tests.simulation.volumes import HEARTBEATS_PER_CHECK, VolumeCheck
+from tests.simulation.volumes import CopyList
+from tests.support.copies import COPY_DRIVERS
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -65,9 +66,9 @@ class SimAgent:
         self.world = world
         self.name = name
         address = address or f"10.0.0.{ord(name[-1])}"
-        drivers = (Driver("process", VERSION), Driver("batch"), Driver("container"))
+        drivers = (Driver("process", VERSION), Driver("batch"), Driver("container"), *COPY_DRIVERS)
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
-        if world.profile.compose:
+        if world.profile.compose or world.profile.volumes:
             drivers = (*drivers, Driver("container-options"))
             self.inventory = replace(self.inventory, drivers=drivers, allowed=(PERMISSION,) if world.nodes else ())
         self.polls_notices = False
@@ -143,6 +144,7 @@ class SimAgent:
                     self.world.watcher.ended(process)
                 self.world.watcher.record_wiped(process)
             self._journal.clear()
+            self.machine.volumes.lose_records()
             self._stopped.clear()
             self._reports.clear()
             self.world.watcher.moves.ended |= self.machine.processes.keys()
@@ -228,7 +230,7 @@ class SimAgent:
             credential=self.credential,
             join_token=self.token,
             report_seq=self._last,
-            directories=self.machine.volumes.list_all(),
+            copies=self.machine.volumes.reports(),
             uptime=1 + self.world.scheduler.monotonic,
             progress={facts.id: progress for facts in instances if (progress := self._progress_of(facts))},
         )
@@ -249,7 +251,7 @@ class SimAgent:
             return False
         self._renew(beats, 0, welcome)
         self._resume(hello, welcome)
-        self._wakeup = down.wakeup
+        self._wakeup, copies = down.wakeup, hello.copies
         seq, next_heartbeat, last_sent, notice = 0, scheduler.monotonic, hello.report_seq, None
         while True:
             down.wakeup.clear()
@@ -265,8 +267,9 @@ class SimAgent:
                 seq, next_heartbeat = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
                 beats.send(seq, scheduler.monotonic)
                 session.send_up(Beat(seq))
-                if seq % HEARTBEATS_PER_CHECK == 0 and (volumes := self.machine.volumes.list_all()):
-                    session.send_up(VolumeCheck(volumes))
+            if copies != self.machine.volumes.reports():
+                copies = self.machine.volumes.reports()
+                session.send_up(CopyList(copies))
             if self._notice is not notice:
                 notice = self._notice
                 session.send_up(notice)
@@ -280,8 +283,6 @@ class SimAgent:
         self._results.clear()
         for instance in welcome.superseded:
             self._stop(instance, SUPERSEDED_GRACE_SECONDS)
-        for volume in welcome.stale_directories:
-            self.machine.volumes.remove(volume.uid)
         self.connected_at = self.world.scheduler.monotonic
 
     def _dispatch(self, session: Session, message: object) -> None:
@@ -296,8 +297,9 @@ class SimAgent:
                 self.world.watcher.sent(command)
                 self._in_flight += 1
                 self.environment.spawn(f"slots-{command.effect[-9:]}", lambda: self._command_slots(session, command))
-            case ForgetJob(job_uid=volume_id):
-                self.machine.volumes.remove(volume_id)
+            case CopyCommand() as command:
+                self._in_flight += 1
+                self.environment.spawn(f"copy-{command.effect[-9:]}", lambda: self._command_copy(session, command))
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
                 pulled = self.machine.images.pull(pull.image, always=pull.always) if pull.image else Applied("")
@@ -366,6 +368,24 @@ class SimAgent:
             session.reset()
         elif self.session is session:
             self._results.append(Result(command.effect, Applied(command.effect)))
+        self._in_flight -= 1
+        self._wakeup.set()
+
+    def _command_copy(self, session: Session, command: CopyCommand) -> None:
+        """Commands for copies can be repeated, so they need no journal. The jobs write before and after each one."""
+        fault, volumes = self.world.command_fault(), self.machine.volumes
+        volumes.let_jobs_write()
+        if fault != "torn before" and self.session is session:
+            result = volumes.execute(command.request)
+            if isinstance(command.request, FillCopy | BackUp):
+                self.world.scheduler.sleep(0.5)
+                for node in self.world.nodes:
+                    node.machine.volumes.let_jobs_write()
+                self.world.scheduler.sleep(self.environment.random().choice([0.1, 2.0]))
+            if fault != "torn after" and self.session is session:
+                self._results.append(Result(command.effect, result))
+        if fault in ("torn before", "torn after"):
+            session.reset()
         self._in_flight -= 1
         self._wakeup.set()
 
@@ -517,10 +537,10 @@ class SimAgent:
             if process.alive:
                 self.machine.end(process, "stopped")
             return Rejected("a newer instance took over", STOPPED_FIRST)
-        if not self.machine.volumes.prepare(process.command):
+        if (unavailable := self.machine.volumes.open(process.command)) is not None:
             del self.machine.processes[process.facts.id]
             self.world.watcher.ended(process)
-            return Deferred("a deleted volume with the same name is still in use", RETRY_SECONDS)
+            return unavailable
         self.world.forking(self, process.command)
         self.machine.fork(process, self.world.next_pid())
         return Applied(process.facts.id)

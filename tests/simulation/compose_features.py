@@ -146,7 +146,7 @@ def unmount_while_offline(mix: Mix) -> None:
     """The bundle is stopped, so a volume's deletion does not have to wait for its unreachable node."""
     _set_active(mix, active=False)
     mix.world.scheduler.sleep(4.0)
-    for node in [node for node in mix.world.nodes if node.machine.volumes.list_all()][:1]:
+    for node in [node for node in mix.world.nodes if node.machine.volumes.by_name][:1]:
         node.link.cut()
         if node.session is not None:
             node.session.reset()

@@ -125,8 +125,9 @@ class DrainLaws:
             self._world.fail(f"{node.ref} is terminated while holding {claims}: {node.status.terminate.reason}")
 
     def reserved(self, allocation: Allocation) -> None:
-        """Nothing but node services is placed on a node between its drain's acknowledgement and its uncordon."""
-        if self._blocked_by[allocation.node] and not allocation.service:
+        """Between a drain's acknowledgement and the uncordon, only node services and resuming jobs get the node."""
+        is_exempt = allocation.service or self._world.data_laws.has_stopped(allocation)
+        if self._blocked_by[allocation.node] and not is_exempt:
             self._world.fail(f"{allocation.id} is placed on {allocation.node}, which is drained")
 
     def is_blocked(self, node: str) -> bool:

@@ -39,7 +39,7 @@ STABLE_REASONS = frozenset(
 """Ready reasons that a job may keep indefinitely."""
 RESTARTING_REASONS = frozenset({"Starting", "Recovering", "JobNotReady", "CrashLooping", "NoFit"})
 """Additional reasons allowed for a job that keeps exiting."""
-MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost"})
+MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost", "WaitingForVolume"})
 """A paused or halted rollout can leave a job on a version that cannot start. Volumes are lost with their instance."""
 STABLE_BUNDLE_REASONS = frozenset(
     {

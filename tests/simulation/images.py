@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rmctl.agent.containers.images import PULL_REFUSED
-from rmctl.resources.records.effect import Applied, Deferred
+from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred
 from rmctl.resources.records.images import digest_of
 
 if TYPE_CHECKING:

@@ -37,9 +37,6 @@ class Laws:
     def task_ended(self, slot: Process, result: TaskResult) -> None:
         """Called when a task has ended, whether or not the server will learn of it."""
 
-    def volume_removed(self, volume_id: str) -> None:
-        """Called when an agent has removed a bundle volume."""
-
     def explains(self, job: Job) -> bool:
         """Return True if the job may stay in its current state forever, although the final checks would object."""
         return False

@@ -120,6 +120,7 @@ class Machine:
     def fork(self, process: Process, pid: int) -> None:
         command, process.began = process.command, self._clock.monotonic
         process.facts = replace(process.facts, state="running", pid=pid, started_at=self.now(), at=self.now())
+        self.volumes.write(command)
         script = command.spec.parameters
         if "unready" in script:
             self._clock.later(float(script["unready"]), lambda: self.end(process, "probeFailed", signal=15))
@@ -181,6 +182,8 @@ class Machine:
         if process.alive:
             if process.slot is not None:
                 process.slot.ended(cause)
+            if process.running:
+                self.volumes.write(process.command)
             ran_seconds = self._clock.monotonic - process.began
             self.world.watcher.moves.ended.add(process.facts.id)
             status = {"code": code, "signal": signal, "cause": cause, "reason": REASONS.get(cause, "")}

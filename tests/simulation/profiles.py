@@ -116,6 +116,8 @@ class Profile:
     """Whether a `mixed` workload also has the batch features of batch_features.py."""
     compose: bool = False
     """Whether a `mixed` workload also has the features of compose_features.py."""
+    volumes: bool = False
+    """Whether a `mixed` workload has the features of volume_mix.py instead."""
     advice: bool = False
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     varied: bool = True
@@ -335,6 +337,14 @@ PROFILES = {
             capacity_milli=10_000,
             compose=True,
             **MIXED,
+        ),
+        Profile(
+            "volumes",
+            Rates(kills=1.5, cuts=0.6, agent_kills=0.8, reboots=0.3, crashes=0.3, torn=0.1, slow=0.02, refusals=0.03),
+            settle_seconds=900.0,
+            capacity_milli=10_000,
+            volumes=True,
+            **{**MIXED, "changes": 4},
         ),
         Profile(
             "clouds",

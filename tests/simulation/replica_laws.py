@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.store import resources
-from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.laws import Laws
@@ -22,7 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 
-class _LossAware(Laws):
+class LossAware(Laws):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.written_off: set[str] = set()
@@ -38,7 +33,7 @@ class _LossAware(Laws):
             self.written_off |= {claim.instance for claim in claims if claim.node == node.name}
 
 
-class PrivateNetworkLaws(_LossAware):
+class PrivateNetworkLaws(LossAware):
     """The jobs that share a replica's network or volumes never span two nodes, unless one node was lost."""
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
@@ -58,7 +53,7 @@ class _Boot(NamedTuple):
     number: int
 
 
-class StartOrderLaws(_LossAware):
+class StartOrderLaws(LossAware):
     """On another node or after a reboot, a job in a private network starts only once its dependencies are ready.
 
     A dependency is excused if it was stopped, or had ended, at some point since the job's previous start.
@@ -123,8 +118,8 @@ class _Data:
     reported: bool = False
 
 
-class VolumeLaws(_LossAware):
-    """Data neither moves nor disappears unless its node is declared lost or its name is removed; then none remains.
+class VolumeLaws(LossAware):
+    """A replica's jobs stay with their data unless its node is declared lost, or the volume's name is removed.
 
     The server cannot protect data that it has not heard of by the time that the node is lost, or rebooted.
     """
@@ -134,15 +129,10 @@ class VolumeLaws(_LossAware):
         self._data: dict[str, _Data] = {}
         self._abandoned: set[tuple[str, str]] = set()
         """(volume ID, node) for the data that was on a node when an operator declared it lost."""
-        self._deleted: set[str] = set()
 
     def notified(self, note: object) -> None:
         super().notified(note)
         match note:
-            case ResourceWritten(resource=Bundle() as bundle):
-                wanted = () if bundle.deleting else bundle.spec.volumes
-                volumes = (item for data in bundle.status.data.values() for item in data.volumes.items())
-                self._deleted |= {volume_id for name, volume_id in volumes if name not in wanted}
             case ResourceWritten(resource=Job(status=status)) if status.started_at is not None:
                 for data in self._data.values():
                     data.reported |= status.instance_id in data.writers
@@ -164,29 +154,6 @@ class VolumeLaws(_LossAware):
     def _may_be_lost(self, volume_id: str, data: _Data) -> bool:
         is_cut_off = data.writers <= self.written_off or self.world.node(data.node).machine.boot != data.boot
         return (volume_id, data.node) in self._abandoned or (is_cut_off and not data.reported)
-
-    def volume_removed(self, volume_id: str) -> None:
-        self.world.counts["volumes removed"] += 1
-        if volume_id not in self._deleted:
-            self.world.fail(f"volume {volume_id} was removed, although its bundle has always listed it")
-
-    def leftovers(self, tx: Tx) -> Iterator[str]:
-        """A deleted volume may remain only while a rollout has left jobs on an older spec."""
-        bundles = [bundle for bundle in resources.list_all(tx, "bundle") if isinstance(bundle, Bundle)]
-        jobs = self.world.watcher.jobs.values()
-        is_behind = any(bundle.status.held for bundle in bundles) or any(
-            job.status.run_fingerprint != run_fingerprint(job.spec) for job in jobs
-        )
-        listed = {
-            volume_id
-            for bundle in bundles
-            for data in bundle.status.data.values()
-            for name, volume_id in data.volumes.items()
-            if is_behind or name in bundle.spec.volumes
-        }
-        for node in self.world.nodes:
-            left = (volume.uid for volume in node.machine.volumes.list_all() if volume.uid not in listed)
-            yield from (f"volume {volume_id} is left behind on {node.name}" for volume_id in left)
 
 
 class PermissionLaws(Laws):

@@ -162,7 +162,7 @@ class RolloutLaws:
 
     def _follow_pins(self, owner: Owner) -> None:
         """A version keeps its digest, and an undo restores a digest that the version has had."""
-        if not isinstance(owner, Bundle) or owner.status.observed_generation != owner.generation:
+        if not isinstance(owner, Bundle) or owner.deleting or owner.status.observed_generation != owner.generation:
             return
         entries = {entry.job_name: entry for entry in owner.spec.jobs}
         for pin in owner.status.images:

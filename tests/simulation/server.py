@@ -7,9 +7,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rmctl.api.agents.messages import Hello, JobDirectory, parse_notice
+from rmctl.api.agents.messages import Hello, parse_notice
 from rmctl.api.agents.reports import Report, SlotUpdate, Welcomed
-from rmctl.api.agents.service import follow_servers, forget_command
+from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
@@ -27,7 +27,8 @@ from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
 from tests.simulation.scheduler import FairLock, SimSignal
-from tests.simulation.volumes import VolumeCheck
+from tests.simulation.volume_mix import BACKUP_SECRET
+from tests.simulation.volumes import CopyList
 from tests.support.agent_facts import UnbatchedFacts, hurry
 
 if TYPE_CHECKING:
@@ -92,14 +93,14 @@ class SimServer:
             self.store,
             self.environment,
             {controller.kind: controller for controller in CONTROLLERS},
-            [AgentDriver(self.connections, texts=self._text), *machines, *rented, *messages],
+            [AgentDriver(self.connections, secrets=_find_secret, texts=self._text), *machines, *rented, *messages],
             effect_workers=self.world.profile.effect_workers,
             max_per_tx=2,
             gather_seconds=GATHER_SECONDS * (self.world.seed % 2),
             scheduling=self.world.machines.scheduling,
             membership=self.membership,
         )
-        self.facts = UnbatchedFacts(self.store, self._forget_volume, machine_token=join_token)
+        self.facts = UnbatchedFacts(self.store, machine_token=join_token)
         if self.world.cluster is None:
             self.store.subscribe(self.world.watcher.follow)
         else:
@@ -111,11 +112,6 @@ class SimServer:
         self.world.server = self
         if self.world.cluster is not None:
             self.world.cluster.servers.append(self)
-
-    def _forget_volume(self, node: str, directory: JobDirectory) -> None:
-        """Simulated machines have volumes, but no job directories."""
-        if directory.volume:
-            self.connections.notify(node, forget_command(directory))
 
     def stop(self) -> None:
         """Stop in the same order as the real server. Runs as a task of the process."""
@@ -208,9 +204,8 @@ class SimServer:
             case Beat():
                 self.facts.heartbeats((name,))
                 session.send_down(message)
-            case VolumeCheck(volumes=volumes):
-                for volume in self.facts.find_stale_directories(volumes):
-                    session.deliver(forget_command(volume))
+            case CopyList(reports=reports):
+                self.facts.copies(name, reports)
             case SlotProgress():
                 self._store(SlotUpdate(name, message))
             case (int(seq), instance, progress):
@@ -223,6 +218,10 @@ class SimServer:
             case Result(effect=effect, answer=answer):
                 if not self.connections.resolve(name, effect, answer):
                     hurry(self.facts, name)
+
+
+def _find_secret(_project: str, secret: str, _key: str) -> str | None:
+    return "value" if secret == BACKUP_SECRET else None
 
 
 def capped(instance: Any, now: float) -> Any:

@@ -18,7 +18,7 @@ from tests.support.sampling import share
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_PROFILE = share(3)
-QUICK_PROFILES = ("all", "clouds", "compose", "drains", "mixed", "moves")
+QUICK_PROFILES = ("all", "clouds", "compose", "drains", "mixed", "moves", "volumes")
 DIGEST = """
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
@@ -83,6 +83,7 @@ def test_the_workload_covers_every_kind_with_a_controller() -> None:
         (1, "spares"),
         (1, "alerts"),
         (1, "services"),
+        (1, "volumes"),
     ):
         if uncovered:
             world = World(seed, profile)

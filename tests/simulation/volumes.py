@@ -1,51 +1,43 @@
-"""The bundle volumes on a simulated machine, which its agent reports and removes as the real one does."""
+"""The copies on a simulated machine, to which its running jobs keep writing."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from rmctl.api.agents.messages import JobDirectory
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.records.copies import CopyReport
+from tests.support.copies import FakeCopies
 
 if TYPE_CHECKING:
-    from tests.simulation.machine import Machine
-
-HEARTBEATS_PER_CHECK = 4
+    from tests.simulation.machine import Machine, Process
 
 
 @dataclass(frozen=True)
-class VolumeCheck:
-    """Stands for a heartbeat's `kept`. The server responds with a Forget for each volume that has been deleted."""
+class CopyList:
+    """Stands for a heartbeat's `copies`."""
 
-    volumes: tuple[JobDirectory, ...]
+    reports: tuple[CopyReport, ...]
 
 
-class SimVolumes:
+class SimVolumes(FakeCopies):
     def __init__(self, machine: Machine) -> None:
+        world = machine.world
+        super().__init__(world.storage, self._is_open, machine.now, lambda copy: world.data_laws.removed(copy))
         self._machine = machine
-        self._by_name: dict[tuple[str, str], JobDirectory] = {}
 
-    def list_all(self) -> tuple[JobDirectory, ...]:
-        return tuple(self._by_name.values())
-
-    def prepare(self, command: StartJob) -> bool:
-        """Create the volumes that a job mounts. Returns False while a deleted volume with the same name is in use."""
-        replica = f"{command.spec.bundle}.{command.spec.role}"
-        for name, volume_id in command.spec.volume_ids.items():
-            known = self._by_name.get((replica, name))
-            if known is not None and known.uid != volume_id and not self.remove(known.uid):
-                return False
-            self._by_name[replica, name] = JobDirectory(command.project, replica, volume_id, name)
-        return True
-
-    def remove(self, volume_id: str) -> bool:
-        """Remove a volume unless it is in use, and return whether it is gone."""
+    def list_users(self, name: str) -> list[Process]:
         alive = (process for process in self._machine.processes.values() if process.alive)
-        if any(volume_id in process.command.spec.volume_ids.values() for process in alive):
-            return False
-        for key in [key for key, volume in self._by_name.items() if volume.uid == volume_id]:
-            del self._by_name[key]
-            for laws in self._machine.world.feature_laws:
-                laws.volume_removed(volume_id)
-        return True
+        return [user for user in alive if any(mount.copy.name == name for mount in user.command.mounts.values())]
+
+    def _is_open(self, name: str) -> bool:
+        return bool(self.list_users(name))
+
+    def write(self, command: StartJob) -> None:
+        for mount in command.mounts.values():
+            copy = self.by_name[mount.copy.name]
+            copy.writes |= {self._machine.world.data_laws.next_write(copy)}
+
+    def let_jobs_write(self) -> None:
+        for process in self._machine.alive():
+            self.write(process.command)

@@ -21,6 +21,7 @@ from tests.simulation.batch_mix import LAWS, BatchMix
 from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.cluster import Cluster
 from tests.simulation.compose_mix import COMPOSE_LAWS, ComposeMix
+from tests.simulation.data_laws import DataLaws
 from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
 from tests.simulation.faults import Faults
@@ -33,9 +34,11 @@ from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.rented import Rented
 from tests.simulation.scheduler import Scheduler
 from tests.simulation.server import SimServer
+from tests.simulation.volume_mix import VolumeMix
 from tests.simulation.watcher import Watcher
 from tests.simulation.workload import Client
 from tests.support.builders import a_pool
+from tests.support.copies import Storage
 
 if TYPE_CHECKING:
     from tests.simulation.postgres_disk import PostgresDisk
@@ -77,12 +80,15 @@ class World:
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
+        self.storage = Storage(lambda name: self.node(name).machine.volumes if self.node(name).session else None)
+        self.data_laws = DataLaws(self)
         self.client = Client(self)
         mix = BatchMix if self.profile.batch else CloudMix if self.profile.cloud else Mix
         mix = ComposeMix if self.profile.compose else AdviceMix if self.profile.advice else mix
+        mix = VolumeMix if self.profile.volumes else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
-        self.feature_laws = [laws(self) for laws in feature_laws]
+        self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 

@@ -131,7 +131,7 @@ class ArrayFleet(ElasticFleet):
 
     def _connect(self, agent: Agent) -> None:
         if not isinstance(agent, SlotAgent):
-            agent = SlotAgent(**vars(agent))
+            agent = SlotAgent(**{name: value for name, value in vars(agent).items() if name != "copies"})
         instances = tuple(instance for instance in agent.instances.values() if instance.alive)
         credential = f"the-credential-of-{agent.name}-which-is-long-enough"
         hello = Hello(agent.name, "boot", agent.inventory, instances, credential, agent.token, report_seq=agent.reports)

@@ -201,6 +201,7 @@ def the_demo() -> dict[str, list[Object]]:
         "schedules": [],
         "webhooks": [],
         "alerts": [],
+        "volumes": [],
         "node-services": [],
     }
 

@@ -77,11 +77,12 @@ class Site:
         """Build a single-file image and push it to a registry, leaving no local copy."""
         self._push(reference, {"content": content})
 
-    def push_shell(self, reference: str, version: str = "", env: Sequence[str] = ()) -> None:
+    def push_shell(self, reference: str, version: str = "", env: Sequence[str] = (), volume: str = "") -> None:
         """Push an image with a shell, the file `/version`, and the NAME=VALUE variables in `env`."""
         busybox = Path("/bin/busybox").read_bytes()
         files = {"bin/busybox": busybox, "bin/sh": busybox, "version": version.encode()}
-        self._push(reference, files, *(f"--change=ENV {variable}" for variable in env))
+        changes = [*(f"ENV {variable}" for variable in env), *([f"VOLUME {volume}"] if volume else [])]
+        self._push(reference, files, *(f"--change={change}" for change in changes))
 
     def push_scripts(self, reference: str, scripts: Mapping[str, str]) -> None:
         """Push an image with these shell scripts in /bin. Its default command is `main`."""

@@ -20,7 +20,7 @@ from typing import IO
 
 from rmctl.agent.containers.engine import Engine
 from tests.support.container_engine import ENGINE, STORAGE, running_process, wait_for_engine
-from tests.support.fleet import COMMAND, Fleet, Popen, Process
+from tests.support.fleet import Fleet, Popen, Process
 from tests.support.waiting import until
 
 NETWORK_PROGRAMS = ("podman", "netavark", "aardvark-dns", "iptables", "catatonit", "busybox", "root")
@@ -44,9 +44,9 @@ class ContainerNode:
     def __init__(self, address: str, socket: Path, pid: int, mounts: str, environment: Mapping[str, str]) -> None:
         self.address = address
         self.socket = socket
-        self.enter = ("nsenter", "--net", f"--target={pid}")
+        self.enter = ("nsenter", "--net", f"--target={pid}") if mounts else ()
         """A prefix that runs a command in the node's network namespace."""
-        self._mounts = mounts
+        self._enter_all = (*self.enter, f"--mount={mounts}") if mounts else ()
         self._environment = environment
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
@@ -58,10 +58,14 @@ class ContainerNode:
         return (result.stdout or result.stderr).strip()
 
     def podman(self, *args: str, stdin: bytes = b"") -> str:
-        command = [*self.enter, f"--mount={self._mounts}", "podman", *args]
+        command = [*self._enter_all, "podman", *args]
         result = subprocess.run(command, env=self._environment, input=stdin, capture_output=True, check=False)
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout.decode()
+
+    def mount_small_disk(self, path: Path) -> None:
+        """Only the engine and its containers see it."""
+        subprocess.run([*self._enter_all, "mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", path], check=True)
 
     def networks(self) -> dict[str, tuple[str, ...]]:
         """Return the subnets of each network, except for the engine's default network."""
@@ -106,6 +110,25 @@ def a_container_node(address: str = "192.0.2.1", backend: str = "netavark") -> I
                     node.podman("rm", "--all", "--force", "--time=0")  # the DNS server exits with the last container
                     process.terminate()
                     until(lambda: not _has_processes(os.fstat(namespace.fileno())))
+
+
+@contextmanager
+def a_rootless_node() -> Iterator[ContainerNode]:
+    """Requires subordinate IDs and slirp4netns. The node shares the machine's network, so it must publish no port."""
+    with tempfile.TemporaryDirectory(prefix="rmctl-node-") as name:
+        directory, socket = Path(name), Path(name) / "engine.sock"
+        settings = ENGINE.format(directory=directory).replace('netns = "host"\n', "").replace('"cni"', '"netavark"')
+        (directory / "containers.conf").write_text(settings)
+        homes = dict.fromkeys(("HOME", "XDG_RUNTIME_DIR", "TMPDIR"), name)
+        environment = {**os.environ, **homes, "CONTAINERS_CONF": str(directory / "containers.conf")}
+        command = ["podman", "system", "service", "--time=0", f"unix://{socket}"]
+        node = ContainerNode("127.0.0.1", socket, 0, "", environment)
+        try:
+            with running_process(command, environment, directory / "engine.log") as process:
+                wait_for_engine(process, socket)
+                yield node
+        finally:
+            node.podman("system", "reset", "--force")
 
 
 def _has_processes(namespace: os.stat_result) -> bool:
@@ -173,7 +196,7 @@ class ContainerFleet(Fleet):
         if args[0] != "agent":
             return super()._spawn(args, stdin, stderr)
         host = self.hosts[args[2]]
-        command = [*host.enter, *COMMAND, *args, f"--engine=unix:{host.socket}", f"--address={host.address}"]
+        command = [*host.enter, *self.command, *args, f"--engine=unix:{host.socket}", f"--address={host.address}"]
         return subprocess.Popen(
             command, env=self.environment, stdin=stdin, stdout=subprocess.PIPE, stderr=stderr, text=True
         )

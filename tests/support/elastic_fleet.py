@@ -26,6 +26,7 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.booting import BootWatch
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.scheduling.settings import Scheduling
@@ -34,7 +35,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref, from_display_name
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied, ApplyResult, EffectRecord, Rejected
 from rmctl.store import effects, resources
@@ -44,6 +45,7 @@ from tests.simulation.cloud import SimInstance
 from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, SeededClock, join_token
+from tests.support.copies import COPY_DRIVERS, FakeCopies, Storage
 from tests.support.effect_workers import try_effect
 
 BOOT_SECONDS = 10
@@ -51,8 +53,8 @@ ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
 SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096, "pricePerHour": 0.1}
 FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
 SCHEDULING = Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443")
-PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "template")
-DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"))
+PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "template", "volume")
+DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"), *COPY_DRIVERS)
 
 
 def a_tier(name: str = "spot", **fields: Any) -> Document:
@@ -71,8 +73,7 @@ def a_tier(name: str = "spot", **fields: Any) -> Document:
 def ref_of(name: str) -> Ref:
     """`node/a`, `bundle/b` or `job/b/primary/web`."""
     kind, _, rest = name.partition("/")
-    key = job_key(rest) if kind == "job" else None
-    return Ref(kind, key.wire if key else rest, "default") if kind in PROJECT_KINDS else Ref(kind, rest)
+    return Ref(kind, from_display_name(kind, rest), "default" if kind in PROJECT_KINDS else "")
 
 
 @dataclass
@@ -88,6 +89,21 @@ class Agent:
     instances: dict[str, Instance] = field(default_factory=dict)
     reports: int = 0
 
+    def __post_init__(self) -> None:
+        self.copies = FakeCopies(self.fleet.storage, self._has_open, lambda: self.fleet.clock.time)
+
+    @property
+    def is_old(self) -> bool:
+        return COPY_DRIVERS[0] not in self.inventory.drivers
+
+    def _has_open(self, name: str) -> bool:
+        alive = (start for start in self.starts if start.instance in self.instances)
+        mounts = (start.mounts.values() for start in alive if self.instances[start.instance].alive)
+        return any(mount.copy.name == name for of_start in mounts for mount in of_start)
+
+    def report_copies(self) -> None:
+        self.fleet.facts.copies(self.name, self.copies.reports())
+
     def deliver(self, command: Command) -> None:
         self.fleet.commands.append((self, command))
 
@@ -100,6 +116,10 @@ class Agent:
                 self.starts.append(command)
                 if refusal := self.fleet.refusal(self, command):
                     return refusal
+                if command.spec.volumes and not self.is_old:
+                    if unavailable := self.copies.open(command):
+                        return unavailable
+                    self.report_copies()
                 fields = (command.job_uid, command.instance, command.instance_key, self.name, command.attempt)
                 self.instances[command.instance] = Instance(*fields, "starting", job=command.job)
                 self.report(command.instance, **({"state": "prepared"} if command.prepare else self._ready()))
@@ -107,8 +127,12 @@ class Agent:
                 self.report(command.instance, **self._ready())
             case StopJob() if command.instance in self.instances:
                 self.report(command.instance, state="exited", signal=15, cause="stopped")
+            case CopyCommand():
+                result = self.fleet.copy_result(self, command) or self.copies.execute(command.request)
+                self.report_copies()
+                return result
             case PullImage():
-                return Applied(command.image)
+                return self.fleet.pull_result or Applied(command.image)
         return Applied(command.instance)
 
     def report(self, instance: str, **changes: Any) -> None:
@@ -151,6 +175,10 @@ class ElasticFleet:
         self.agents: dict[str, Agent] = {}
         self.commands: list[tuple[Agent, Command]] = []
         self.refusal: Callable[[Agent, StartJob], Rejected | None] = lambda _agent, _start: None
+        self.copy_result: Callable[[Agent, CopyCommand], ApplyResult | None] = lambda _agent, _command: None
+        """Returns the response to a command that must fail or take longer."""
+        self.pull_result: ApplyResult | None = None
+        self.storage = Storage(lambda name: self.agents[name].copies if name in self.agents else None)
         self.becomes_ready = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
         """The devices that instances report, by instance type."""
@@ -201,10 +229,10 @@ class ElasticFleet:
         self.store.write(work)
         self._settle()
 
-    def join(self, name: str, vcpu: int = 2) -> None:
+    def join(self, name: str, vcpu: int = 2, drivers: tuple[Driver, ...] = DRIVERS) -> None:
         """Add a node to the fixed tier."""
         self.store.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
-        self._connect(Agent(self, name, f"join-{name}", Inventory(vcpu * 1000, vcpu, 4096, name, drivers=DRIVERS)))
+        self._connect(Agent(self, name, f"join-{name}", Inventory(vcpu * 1000, vcpu, 4096, name, drivers=drivers)))
         self._settle()
 
     def exit(self, job: str, code: int) -> None:
@@ -257,7 +285,7 @@ class ElasticFleet:
         credential = f"the-credential-of-{agent.name}-which-is-long-enough"
         instances = tuple(instance for instance in agent.instances.values() if instance.alive)
         hello = Hello(agent.name, "boot", agent.inventory, instances, credential, agent.token, report_seq=agent.reports)
-        welcome = self.facts.hello(hello)
+        welcome = self.facts.hello(replace(hello, copies=None if agent.is_old else agent.copies.reports()))
         assert isinstance(welcome, Welcomed), welcome
         self.agents[agent.name] = agent
         self._connections.register(agent.name, agent)

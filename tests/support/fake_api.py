@@ -27,7 +27,17 @@ from rmctl.store.store import Store
 from tests.support.fake_environment import FakeClock
 
 ROOT = "/apis/rmctl/v1"
-NAMESPACED = ("jobs", "migrations", "bundles", "templates", "reservations", "schedules", "webhooks", "alerts")
+NAMESPACED = (
+    "jobs",
+    "migrations",
+    "bundles",
+    "templates",
+    "reservations",
+    "schedules",
+    "webhooks",
+    "alerts",
+    "volumes",
+)
 
 
 class Request(NamedTuple):

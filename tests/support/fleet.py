@@ -45,7 +45,7 @@ class Fleet:
 
     def __init__(self, directory: Path, command: Sequence[str] = COMMAND) -> None:
         self.directory = directory
-        self._command = command
+        self.command = command
         self.environment = {**os.environ, "RM_DATA": str(directory), "RMCTL_CONFIG": str(directory / "none.toml")}
         self.environment.pop("RMCTL_SERVER", None)
         self.nodes: list[str] = []
@@ -70,9 +70,9 @@ class Fleet:
 
     def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
         options = {"env": self.environment, "cwd": self.cwd, "stdin": stdin, "stderr": stderr}
-        if self._command is COMMAND and can_fork(self.environment):
+        if self.command is COMMAND and can_fork(self.environment):
             return start_rmctl(*args, **options)
-        return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
+        return subprocess.Popen([*self.command, *args], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:
         """Start the server. With RMCTL_POSTGRES=1, it uses PostgreSQL unless `flags` choose a store."""

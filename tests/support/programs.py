@@ -41,6 +41,7 @@ PROGRAMS = {
     "postgres": Program("postgresql", "lib/postgresql/*/bin/initdb", "initdb"),
     "promtool": Program("prometheus"),
     "restic": Program("restic"),
+    "rsync": Program("rsync"),
     "ssh": Program("openssh-client"),
     "sshd": Program("openssh-server", "sbin/sshd"),
     "systemd-analyze": Program("systemd"),

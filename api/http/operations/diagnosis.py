@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from starlette.requests import Request
@@ -15,9 +16,12 @@ from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.placement import CONTAINER
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.store import diagnosis, nodes, resources
+from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+from rmctl.store import diagnosis, listing, nodes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
@@ -57,7 +61,16 @@ def describe_agents(tx: Tx) -> Document:
     return {
         "agents": {facts.node: facts.inventory.agent_version for facts in agents},
         "disconnected": {facts.node: facts.mismatch for facts in disconnected},
+        "programsMissing": {program: sorted(_lacking(tx, agents, program)) for program in (RESTIC, RSYNC)},
     }
+
+
+def _lacking(tx: Tx, agents: Sequence[NodeFacts], program: str) -> Iterator[str]:
+    """Yield the nodes that could hold volumes, but lack the program, if there is any volume."""
+    for facts in agents if listing.list_refs(tx, "volume") else ():
+        drivers = {driver.id for driver in facts.inventory.drivers}
+        if facts.connected and {CONTAINER, VOLUMES_DRIVER} <= drivers and program not in drivers:
+            yield facts.node
 
 
 def _is_lost(tx: Tx, name: str) -> bool:

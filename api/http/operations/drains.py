@@ -23,7 +23,7 @@ from rmctl.resources.validation import parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
-OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty")
+OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty", "moveVolumes")
 """The drain spec fields that a request can set."""
 
 

@@ -46,7 +46,7 @@ def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Docume
     live = writes.get_live(tx, ref, uid)
     if not live.deleting or live.ref.kind == "node":  # a node that is being deleted may still have jobs
         hooks_of(ref.kind).validate_deletion(tx, live, True)
-    warnings = warn_of_lost_volumes(tx, live)
+    warnings = tuple(warn_of_lost_volumes(tx, live))
     leftovers: list[Document] = []
     for resource in (*resources.children(tx, live.uid), live):
         leftovers += _remove_one(tx, resource, reason, by)

@@ -1,4 +1,4 @@
-"""`POST …/jobs/NAME/stream`: authorizes a request, and upgrades the connection to a stream into the job."""
+"""`POST …/NAME/stream`: authorizes a request, and upgrades the connection to a stream into a job or volume."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.operations import volumes
 from rmctl.api.http.operations.exec import (
     RECONNECT_SECONDS,
     RETRY_SECONDS,
@@ -29,10 +30,11 @@ from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.task_logs import find_task_slot
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller, Services
-from rmctl.api.http.stream_relay import RateLimit, StreamRelay
+from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
-from rmctl.api.stream_calls import AgentCall
+from rmctl.api.stream_calls import AgentCall, RateLimit
 from rmctl.controllers.providers.agent_driver import DISCONNECTED, ENDED
+from rmctl.controllers.providers.volume_commands import VolumeStream
 from rmctl.resources import commands, streams
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -40,9 +42,11 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import UNSUPPORTED, Deferred, Rejected, Unknown
 from rmctl.resources.streams import Connect, Exec, Malformed, Read, StreamError, StreamRequest, Write
+from rmctl.resources.validation import parse
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
+from rmctl.store.resource_rows import AnyResource
 
 MAX_STREAMS = {"caller": 32, "node": 64, "server": 128}
 SHARED_EVENT_SECONDS = 60.0
@@ -54,26 +58,15 @@ log = structlog.get_logger("rmctl.streams")
 
 
 class _Target(NamedTuple):
-    """A request that `caller` may make. `owner` is the user who created the job's bundle."""
+    """A request that `caller` may make. `action` is what is audited, and `authorize` raises Denied."""
 
     caller: Caller
-    request: StreamRequest
-    job: Job
-    owner: str | None
-    instance: Instance
-
-    @property
-    def action(self) -> str:
-        """The request as it is audited, without arguments or data."""
-        match self.request:
-            case Exec(command=command):
-                return describe_command(command)
-            case Read(path=path):
-                return f"read {printable(path)}"
-            case Write(path=path):
-                return f"write {printable(path)}"
-            case Connect(port=port):
-                return f"connect to port {port}"
+    request: StreamRequest | VolumeStream
+    action: str
+    resource: AnyResource
+    authorize: Callable[[Caller], None]
+    node: str
+    instance: str = ""
 
 
 class _Upgraded(Response):
@@ -89,6 +82,8 @@ class StreamRoutes(RouteGroup):
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
         self._limit = RateLimit(services.stream_bytes_per_second)
+        if services.switchboard is not None:
+            services.switchboard.limit = self._limit
         self._counts = Counter[tuple[str, str]]()
         self._recently_audited: set[tuple[str, str, str]] = set()
         self._stopping = asyncio.Event()
@@ -109,20 +104,24 @@ class StreamRoutes(RouteGroup):
 
     async def open(self, request: Request) -> Response:
         ref, caller = requested_ref(request), messages.caller(request)
-        if ref.kind != "job":
-            raise bad_request(f"{ref}: streams are supported only for jobs")
-        try:
-            wanted = streams.parse_request(await messages.document(request))
-        except Malformed as error:
-            raise bad_request(error.message) from None
-        target = await self._threads.read(lambda tx: _find_target(tx, ref, caller, wanted))
+        if ref.kind not in ("job", "volume"):
+            raise bad_request(f"{ref}: streams are supported only for jobs and volumes")
+        body, find = await messages.document(request), _find_job if ref.kind == "job" else self._find_volume
+        target = await self._threads.read(lambda tx: find(tx, ref, caller, body))
         if request.headers.get("upgrade") != streams.PROTOCOL:
             hint = "a proxy in front of the server must pass on the Upgrade and Connection headers"
             raise Problem(426, "UpgradeRequired", f'expected the header "Upgrade: {streams.PROTOCOL}"', hint=hint)
-        with self._counted(caller.name, target.instance.node):
+        with self._counted(caller.name, target.node):
             await self._audit(target)
             await self._serve(request, target)
         return _Upgraded()
+
+    def _find_volume(self, tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:
+        wanted, secrets = parse(volumes.DataRequest, body, path="", by_name=False), self._services.secrets
+        authorize = partial(volumes.authorize, ref=ref, wanted=wanted)
+        authorize(caller)
+        volume, node, stream = volumes.locate(tx, ref, wanted, secrets.value if secrets else None)
+        return _Target(caller, stream, f"requested {wanted.action}", volume, authorize, node)
 
     @contextmanager
     def _counted(self, caller: str, node: str) -> Iterator[None]:
@@ -139,13 +138,11 @@ class StreamRoutes(RouteGroup):
             self._counts -= keys
 
     async def _audit(self, target: _Target) -> None:
-        job, instance, by = target.job, target.instance, target.caller.name
-        if (key := (by, job.uid, target.action)) in self._recently_audited:
+        ref, uid, by = target.resource.ref, target.resource.uid, target.caller.name
+        if (key := (by, uid, target.action)) in self._recently_audited:
             return
         await self._threads.write(
-            lambda tx: audit.record(
-                tx, job.ref, job.uid, target.action, by=by, node=instance.node, instance=instance.id
-            )
+            lambda tx: audit.record(tx, ref, uid, target.action, by=by, node=target.node, instance=target.instance)
         )
         if isinstance(target.request, Read | Connect):
             self._recently_audited.add(key)
@@ -165,7 +162,7 @@ class StreamRoutes(RouteGroup):
             log.info(
                 "stream closed",
                 by=target.caller.name,
-                job=str(target.job.ref),
+                job=str(target.resource.ref),
                 action=target.action,
                 input_bytes=relay.input_bytes,
                 output_bytes=relay.output_bytes,
@@ -177,14 +174,13 @@ class StreamRoutes(RouteGroup):
 
     async def _call_agent(self, target: _Target, stack: AsyncExitStack) -> tuple[AgentCall, float]:
         """Return the agent's call, which `stack` ends, and the ping interval. Waits for a reconnecting node."""
-        switchboard, job, node = self._services.switchboard, target.job, target.instance.node
+        switchboard, job, node = self._services.switchboard, target.resource, target.node
+        folder = (job.ref.project, job.ref.name, job.uid) if target.instance else ("", "", "")
         if switchboard is None:
             raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
         deadline = anyio.current_time() + RECONNECT_SECONDS
         while True:
-            opening = switchboard.open(
-                node, target.instance.id, (job.ref.project, job.ref.name, job.uid), target.request
-            )
+            opening = switchboard.open(node, target.instance, folder, target.request)
             outcome = await stack.enter_async_context(opening)
             if isinstance(outcome, AgentCall):
                 return outcome, switchboard.ping_seconds
@@ -203,13 +199,32 @@ class StreamRoutes(RouteGroup):
         raise StreamError(503, "ServiceUnavailable", "the server is stopping, which ended the stream")
 
 
-def _find_target(tx: Tx, ref: Ref, caller: Caller, request: StreamRequest) -> _Target:
+def _find_job(tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:
+    try:
+        request = streams.parse_request(body)
+    except Malformed as error:
+        raise bad_request(error.message) from None
     job = resources.get(tx, ref)
     assert isinstance(job, Job)
     bundle = None if job.owner is None else resources.by_uid(tx, job.owner)
     owner = None if bundle is None else bundle.user
-    _authorize(caller, ref, owner)
-    return _Target(caller, request, job, owner, _locate(tx, job, request))
+    authorize = partial(_authorize, ref=ref, owner=owner)
+    authorize(caller)
+    instance = _locate(tx, job, request)
+    return _Target(caller, request, _describe(request), job, authorize, instance.node, instance.id)
+
+
+def _describe(request: StreamRequest) -> str:
+    """Describe a request for the audit log, without arguments or data."""
+    match request:
+        case Exec(command=command):
+            return describe_command(command)
+        case Read(path=path):
+            return f"read {printable(path)}"
+        case Write(path=path):
+            return f"write {printable(path)}"
+        case Connect(port=port):
+            return f"connect to port {port}"
 
 
 def _authorize(caller: Caller, ref: Ref, owner: str | None) -> None:
@@ -249,7 +264,7 @@ def _not_opened(node: str, outcome: object) -> Problem:
 
 
 def _agent_lost(target: _Target) -> StreamError:
-    node, request = target.instance.node, target.request
+    node, request = target.node, target.request
     message = f"the agent on {node} disconnected"
     if isinstance(request, Exec):
         message += f" before {request.command[0]} finished; it may have partially run"
@@ -267,7 +282,7 @@ async def _recheck(identify: Callable[[], Awaitable[Caller | None]], target: _Ta
                     raise StreamError(
                         401, "Unauthorized", "the token has expired or was revoked, which ended the stream"
                     )
-                _authorize(caller, target.job.ref, target.owner)
+                target.authorize(caller)
                 checked_at = anyio.current_time()
             except Denied as denied:
                 raise StreamError(denied.code, denied.reason, denied.message) from None

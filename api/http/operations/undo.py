@@ -31,7 +31,7 @@ from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.placement_preview import copy_fleet, preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import warn_of_empty_volumes
+from rmctl.api.http.resources.volumes import reclaim_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.undo_guarding import undone_fields
@@ -329,9 +329,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         resources.cancel_deletion(tx, live, live.document)
         restored = resources.get(tx, step.ref)
         audit.record(tx, step.ref, live.uid, "cancelled the deletion", by=caller.name)
-        return writes.WriteResult(
-            restored, "configured", warn_of_empty_volumes(tx, restored, lookups), spec_changed=False
-        )
+        return writes.WriteResult(restored, "configured", reclaim_volumes(tx, restored, lookups), spec_changed=False)
     else:
         try:
             written = _replace(tx, live, replace(step, target=target), options, lookups)
@@ -341,7 +339,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
             return _revert(
                 tx, replace(step, fields=None), options, caller, lookups
             )  # a kept field needs a reverted one
-        written = written.with_warnings(warn_of_empty_volumes(tx, written.resource, lookups))
+        written = written.with_warnings(reclaim_volumes(tx, written.resource, lookups))
     resource = written.resource
     if written.outcome != "unchanged":
         generations.mark_undone(tx, resource.uid, target.number, caller.name)
@@ -362,7 +360,7 @@ def _restore(
     generations.adopt(tx, step.ref, deleted.uid, written.resource.uid)
     for manager, document in step.target.owners.items():
         managed_fields.put(tx, written.resource.uid, manager, document)
-    return written.with_warnings(warn_of_empty_volumes(tx, written.resource, lookups))
+    return written.with_warnings(reclaim_volumes(tx, written.resource, lookups))
 
 
 def _replace(

@@ -64,6 +64,8 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         return (command("logs", Name(job.ref), "--previous"), edit)
     if reservation := job.blocker_for("WaitingForReservation"):
         return (command("why", reservation, project=job.project),)
+    if step := job.blocker_for("WaitingForVolume"):
+        return (step,)
     if reason == "GangFailed" or (job.is_held_back and job.status.gang is not None and not awaits_dependencies(job)):
         others = [other for other in _gang_members(tx, job) if other.uid != job.uid]
         culprit = min(others, key=_is_follower, default=None)

@@ -10,6 +10,7 @@ from rmctl.api.http.presenters.interruption import cause_row
 from rmctl.api.http.presenters.report import Fact, Link, Section
 from rmctl.api.http.services import DrainPlanner
 from rmctl.controllers.cloud.effect_keys import last_termination
+from rmctl.controllers.fleet.retained_volumes import is_retained
 from rmctl.controllers.kinds.node.schedulable import DRAINED
 from rmctl.controllers.messages import counted
 from rmctl.resources import conditions
@@ -197,14 +198,15 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
 
 def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     """Explain that an idle instance is retained because it holds volumes. Empty if it is busy or has no volumes."""
-    owners = () if node.status.idle_since is None else volumes.list_owners_on(tx, node.name)
-    if not owners:
+    is_kept = node.status.idle_since is not None or is_retained(node.status.conditions)
+    data = volumes.list_data_on(tx, node.name) if is_kept else ()
+    if not data:
         return ()
-    kinds = " and ".join(dict.fromkeys(f"{owner.ref.kind}s" for owner in owners))
+    delete = f"rmctl delete node/{node.name}" + " --abandon-volumes" * any(item.persistent for item in data)
     return (
-        "it will be kept, because it may hold the only copy of these volumes:",
-        *(f"  {', '.join(owner.volumes)} of {owner.describe()}" for owner in owners),
-        f"to release it and lose the data, delete these {kinds} or run `rmctl delete node/{node.name}`",
+        "it will be kept, because it may hold the only copy of this data:",
+        *(f"  {item.describe()}" for item in data),
+        f"to release it, run `rmctl drain {node.name} --move-volumes`, or `{delete}` to lose the data",
     )
 
 

@@ -24,7 +24,8 @@ def warn_of_abandoned_data(tx: Tx, before: AnyResource, after: AnyResource) -> l
     if declared in (None, before.annotations.get(LOST_ANNOTATION)):
         return []
     data = _describe_data(tx, after.name)
-    return [f"abandoning the volumes on {after.ref}: {data}; their jobs will start without that data"] if data else []
+    outcome = "the jobs that use it wait for `rmctl volume restore` or `reset` if it is persistent, or else start empty"
+    return [f"abandoning the data on {after.ref}: {data}; {outcome}"] if data else []
 
 
 def mark_lost_command(tx: Tx, node: str) -> str:
@@ -59,7 +60,7 @@ def is_draining(node: Node) -> bool:
 def _describe_data(tx: Tx, node: str) -> str:
     """List the volumes on the node, or return an empty string if there are none."""
     try:
-        owners = volumes.list_owners_on(tx, node)
+        data = volumes.list_data_on(tx, node)
     except Corrupt:  # a damaged row must not prevent recovery from a lost node
-        return "they cannot be listed, because a job or bundle is unreadable"
-    return abridged([f"{name} of {owner.describe()}" for owner in owners for name in owner.volumes], MAX_NAMED_VOLUMES)
+        return "they cannot be listed, because a job or volume is unreadable"
+    return abridged([item.describe() for item in data], MAX_NAMED_VOLUMES)

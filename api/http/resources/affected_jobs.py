@@ -12,6 +12,7 @@ from rmctl.api.http.resources.volumes import (
     describe_volumes,
     list_jobs,
     removed_bundle_volumes,
+    scoped,
     volumes_of_job,
 )
 from rmctl.api.http.services import CrowdedFinder
@@ -104,18 +105,18 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     def affected(keys: Iterable[JobKey]) -> tuple[AffectedJob, ...]:
         return tuple(
             AffectedJob(
-                key.display_name, jobs[key].status.node or "", () if key in retained else volumes_of_job(jobs[key])
+                key.display_name, jobs[key].status.node or "", () if key in retained else volumes_of_job(tx, jobs[key])
             )
             for key in keys
         )
 
     deleted = [key for key in jobs if key not in retained and key not in running]
-    volumes = removed_bundle_volumes(bundle, jobs.values(), bundle.spec)
+    volumes = scoped(tx, bundle.project, removed_bundle_volumes(bundle, jobs.values(), bundle.spec))
     restarted = affected((*interrupted.restarts, *dependents))
     reruns = affected(interruptions(completed, new_jobs, runs).restarts)
     waiting = list_dependents(Reader(tx, 0.0), bundle.project, bundle.name) if change.repeated_entries else ()
     warnings = change_warnings(change, waiting, find_crowded(tx, change))
-    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), tuple(volumes), reruns, warnings)
+    return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings)
 
 
 def interrupted_by_template(
@@ -154,7 +155,7 @@ def interrupted_by_node_service(tx: Tx, service: AnyResource, *_: object) -> Int
         node = resources.by_name(tx, Node, job.spec.node or "")
         pool = resources.by_name(tx, Pool, job.spec.pool)
         if node and not selects(service.spec, node, pool):
-            ends.append(AffectedJob(job_display_name(job.name), node.name, volumes_of_job(job)))
+            ends.append(AffectedJob(job_display_name(job.name), node.name, volumes_of_job(tx, job)))
     return Interrupted(ends=tuple(ends))
 
 

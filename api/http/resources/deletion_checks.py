@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from rmctl.api.http.presenters.node_data import mark_lost_command
 from rmctl.api.http.problems import Problem, being_deleted, conflict
 from rmctl.api.http.services import Caller
+from rmctl.controllers.fleet.volume_requests import VolumeRefused, check_unused
+from rmctl.controllers.messages import counted
 from rmctl.resources.commands import command, quoted
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.volume import ABANDON_ANNOTATION, Volume
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator
 from rmctl.resources.registry import KINDS
 from rmctl.store import referrers, resources, tasks
-from rmctl.store.capacity import ledger
+from rmctl.store.capacity import ledger, volumes
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
 from rmctl.store.resource_rows import AnyResource
 
 MAX_USERS_IN_ERROR = 3
@@ -30,6 +36,24 @@ def check_node_unused(tx: Tx, node: AnyResource, now: bool) -> None:
     if any(user.startswith("job/") for user in users):
         hint = command("delete", node.ref) if is_cloud_node else f"rmctl drain {node.name}"
     _check_unused(node, users, hint)
+    with suppress(Corrupt):  # a damaged row must not prevent recovery; the node's reconciler still keeps its instance
+        count = sum(data.persistent for data in volumes.list_data_on(tx, node.name))
+        if count and ABANDON_ANNOTATION not in node.annotations and not node.status.is_shutting_down:
+            hint = "pass --abandon-volumes to lose the data"
+            hint = f"rmctl drain {node.name} --move-volumes, or {hint}" if node.status.phase == "running" else hint
+            raise conflict(node.ref, f"holds {counted(count, 'persistent volume')}", hint=hint)
+
+
+def check_volume_empty(tx: Tx, volume: Volume, _now: bool) -> None:
+    """Only `volume_requests.delete` deletes data, so a generic deletion, such as a prune, cannot."""
+    try:
+        check_unused(tx, volume)
+    except VolumeRefused as refused:
+        raise conflict(volume.ref, refused.message, hint=refused.hint) from refused
+    if not volume.deleting and (volume.status.copies or volume.status.operation is not None):
+        raise conflict(
+            volume.ref, "has data, which only its delete operation removes", hint=command("delete", volume.ref)
+        )
 
 
 def check_pool_unused(tx: Tx, pool: AnyResource, _now: bool) -> None:

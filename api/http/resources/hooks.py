@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
-from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations
+from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations, volumes
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
@@ -18,6 +18,7 @@ from rmctl.controllers.admission.pool import validate_pool
 from rmctl.controllers.admission.reservation import validate_reservation
 from rmctl.controllers.admission.spare_pool import validate_spare_pool
 from rmctl.controllers.admission.template import validate_template
+from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.admission.webhook import validate_webhook
 from rmctl.controllers.messages import retry_command
 from rmctl.resources.canonical_json import Document
@@ -63,6 +64,10 @@ class Hooks(NamedTuple):
     deletion_warnings: Callable[[Tx, Any, Caller], Iterable[str]] = lambda *_: ()
     revivable: bool = False
     """Whether a new spec or an undo cancels a pending deletion."""
+    unowned_fields: Document = {}  # noqa: RUF012 - never modified
+    """The fields that the server sets when it creates the resource, and that the first apply removes."""
+    advice: Callable[[Tx, Any, Lookups], Iterable[str]] = lambda *_: ()
+    """Describes the effect of an applied spec on resources that already exist."""
     has_user: bool = False
     """Whether a new resource records its creator in `metadata.user`."""
 
@@ -99,6 +104,7 @@ HOOKS = {
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
         retry_hint=lambda bundle: "" if bundle.status.broken is None else retry_command(bundle),
+        advice=volumes.describe_existing_data,
         revivable=True,
         has_user=True,
     ),
@@ -131,6 +137,11 @@ HOOKS = {
         always_rehearsed=True,  # it can affect any number of bundles
         interrupted=affected_jobs.interrupted_by_template,
         deletion_warnings=deletion_checks.warn_of_template_users,
+    ),
+    "volume": Hooks(
+        validate=validate_volume,
+        validate_deletion=deletion_checks.check_volume_empty,
+        unowned_fields={"spec": {"implicit": True}},
     ),
     "webhook": Hooks(validate=validate_webhook),
 }

@@ -11,7 +11,14 @@ from rmctl.api.http.problems import Cause, Problem, bad_request, combine
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import RUNNING_PHASES, LostVolume, describe_volumes, list_jobs, lost_volumes
+from rmctl.api.http.resources.volumes import (
+    RUNNING_PHASES,
+    LostVolume,
+    describe_volumes,
+    list_jobs,
+    lost_volumes,
+    scoped,
+)
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
 from rmctl.placement import FleetView
@@ -118,10 +125,10 @@ def _list_omitted(tx: Tx, prune: Prune, manager: str) -> Iterator[AnyResource]:
     """Yield the resources that match both now and as this manager last applied them, but are not in the batch.
 
     A resource that a controller or `rmctl run` created has no last applied document, and a label that was added later
-    is not in it.
+    is not in it. A volume is deleted only by name.
     """
     kinds = (kind for kind in BY_NAME.values() if kind.namespaced and kind.applied and not kind.one_shot)
-    for kind in sorted(kinds, key=lambda kind: (kind.order, kind.name)):
+    for kind in sorted((kind for kind in kinds if kind.name != "volume"), key=lambda kind: (kind.order, kind.name)):
         for resource in resources.list_all(tx, kind.name, prune.project):
             is_omitted = resource.ref not in prune.applied and resource.owner is None and not resource.deleting
             if is_omitted and prune.selector.matches(resource.labels):
@@ -193,7 +200,11 @@ def _list_volumes(tx: Tx, resource: AnyResource) -> list[LostVolume]:
     volumes = {volume._replace(node=""): volume for volume in lost_volumes(tx, resource)}
     for job in list_jobs(tx, resource.uid):
         spec = job.spec
-        shared = (LostVolume(name, replica=f"{resource.name}/{spec.role}") for name in spec.bundle_volumes)
+        shared = (
+            LostVolume(name, replica=f"{resource.name}/{spec.role}")
+            for name in spec.bundle_volumes
+            if name not in spec.used_volumes
+        )
         for volume in (*shared, *(LostVolume(name, job=job_display_name(job.name)) for name in spec.own_volumes)):
             volumes.setdefault(volume, volume)
-    return list(volumes.values())
+    return list(scoped(tx, resource.project, volumes.values()))

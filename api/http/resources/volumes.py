@@ -1,18 +1,23 @@
-"""Finds the volumes that a write deletes, or creates empty, and words the warnings about them."""
+"""Finds the volumes that a write retires, keeps or reuses, and words the warnings about them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.fleet.volume_requests import reclaim
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import ROLES, display_ref, job_display_name
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
+from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.names import ROLES, Ref, job_display_name
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.validation import Invalid
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -22,12 +27,15 @@ RUNNING_PHASES = ("starting", "running")
 
 
 class LostVolume(NamedTuple):
-    """A volume whose data is deleted. It belongs either to a job (BUNDLE/ROLE/JOB) or to a replica (BUNDLE/ROLE)."""
+    """A volume whose data is retired. It belongs either to a job (BUNDLE/ROLE/JOB) or to a replica (BUNDLE/ROLE)."""
 
     name: str
     job: str = ""
     replica: str = ""
     node: str = ""
+
+    def ref(self, project: str) -> Ref:
+        return Ref("volume", f"{self.job or self.replica}/{self.name}".replace("/", "."), project)
 
     def to_document(self) -> Document:
         return {field: value for field, value in self._asdict().items() if value}
@@ -38,59 +46,104 @@ def describe_volumes(volumes: Iterable[LostVolume]) -> str:
     return abridged([f"{volume.name} of {volume.job or volume.replica}" for volume in volumes], MAX_NAMED)
 
 
-def volumes_of_job(job: Job) -> tuple[LostVolume, ...]:
-    """Return the job's own volumes, or nothing if the job has never run."""
+def scoped(tx: Tx, project: str, volumes: Iterable[LostVolume]) -> tuple[LostVolume, ...]:
+    """Leave out the persistent volumes, which outlive their jobs."""
+    stored = ((lost, resources.find(tx, lost.ref(project))) for lost in volumes)
+    return tuple(lost for lost, volume in stored if not (isinstance(volume, Volume) and volume.is_persistent))
+
+
+def volumes_of_job(tx: Tx, job: Job) -> tuple[LostVolume, ...]:
+    """Return the job's own scoped volumes, or nothing if the job has never run."""
     status = job.status
     has_run = status.ever_ran or status.data_node is not None or status.phase in RUNNING_PHASES
     names = job.spec.own_volumes if has_run else ()
-    return tuple(LostVolume(name, job=job_display_name(job.name), node=job.volume_node or "") for name in names)
+    own = (LostVolume(name, job=job_display_name(job.name), node=job.volume_node or "") for name in names)
+    return scoped(tx, job.project, own)
 
 
-def removed_bundle_volumes(bundle: Bundle, jobs: Iterable[Job], spec: BundleSpec | None) -> Iterator[LostVolume]:
+def removed_bundle_volumes(bundle: Bundle, jobs: Collection[Job], spec: BundleSpec | None) -> Iterator[LostVolume]:
     """Yield the bundle volumes that may hold data, and that `spec` no longer has. None deletes the bundle."""
     placed = (job for job in jobs if job.spec.bundle_volumes)
     nodes: dict[str, str] = {job.spec.role: job.status.node for job in placed if job.status.node}
     for role, data in bundle.status.data.items():
-        retained = spec.volumes if spec is not None and role in ROLES[: spec.replica_count] else ()
+        retained = spec.volume_names if spec is not None and role in ROLES[: spec.replica_count] else ()
+        retained += tuple(name for job in jobs for name in job.spec.used_volumes)
         if node := data.node or nodes.get(role):
             names = (name for name in data.volumes if name not in retained)
             yield from (LostVolume(name, replica=f"{bundle.name}/{role}", node=node) for name in names)
 
 
 def lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[LostVolume, ...]:
-    """Return the volumes that are deleted along with a bundle or node service."""
+    """Return the volumes that are retired along with a bundle or node service."""
     jobs = list_jobs(tx, deleted.uid)
     shared = removed_bundle_volumes(deleted, jobs, None) if isinstance(deleted, Bundle) else ()
-    return (*shared, *(volume for job in jobs for volume in volumes_of_job(job)))
+    return (*scoped(tx, deleted.project, shared), *(volume for job in jobs for volume in volumes_of_job(tx, job)))
 
 
 def list_jobs(tx: Tx, owner: str) -> list[Job]:
     return [job for job in resources.children(tx, owner) if isinstance(job, Job)]
 
 
-def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
-    """Return a warning if deleting the resource also deletes volumes."""
-    volumes = describe_volumes(lost_volumes(tx, deleted))
-    if not volumes:
-        return ()
-    stop = (
-        f"; to keep them, use {quoted('stop', Name(deleted.ref), '--now')} instead"
-        if deleted.ref.kind == "bundle"
-        else ""
-    )
-    return (f"{display_ref(*deleted.ref[:2])}: its volumes will also be deleted: {volumes}{stop}",)
+def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> Iterator[str]:
+    """Say what deleting the resource does to its volumes."""
+    if lost := lost_volumes(tx, deleted):
+        retention = describe_retention(tx, deleted.ref, lost)
+        yield f"{deleted.ref}: its volumes will be retired: {describe_volumes(lost)}; {retention}"
+    if kept := _list_persistent(tx, deleted):
+        yield f"{deleted.ref}: keeping {abridged(list(map(str, kept)), MAX_NAMED)}, unless --delete-volumes is passed"
 
 
-def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
-    """Warn that a restored bundle's volumes will be empty, including those of jobs that are still stopping."""
-    if not isinstance(restored, Bundle):
-        return ()
-    retained = {job.name for job in list_jobs(tx, restored.uid) if not job.deleting}
-    existing = {(role, name) for role, data in restored.status.data.items() for name in data.volumes}
-    empty: list[LostVolume] = []
-    for job in expected_jobs(restored.ref, restored.spec, lookups):
-        role, own = job.spec.role, () if job.key.wire in retained else job.spec.own_volumes
-        shared = (name for name in job.spec.bundle_volumes if (role, name) not in existing)
-        empty += (LostVolume(name, replica=f"{restored.name}/{role}") for name in shared)
-        empty += (LostVolume(name, job=job.key.display_name) for name in own)
-    return (f"will start with empty volumes: {describe_volumes(dict.fromkeys(empty))}",) if empty else ()
+def _list_persistent(tx: Tx, owner: AnyResource) -> list[Ref]:
+    """Return the persistent volumes with data that the owner's current jobs name."""
+    names = {name for job in list_jobs(tx, owner.uid) for name in job.spec.volumes.values()}
+    stored = (resources.by_name(tx, Volume, name, owner.project) for name in sorted(names))
+    return [volume.ref for volume in stored if volume is not None and volume.is_persistent and volume.node]
+
+
+def describe_retention(tx: Tx, owner: Ref, lost: Iterable[LostVolume]) -> str:
+    """Say for how long retired data is kept, and how to get it back."""
+    nodes = [node for name in sorted({volume.node for volume in lost}) if (node := resources.by_name(tx, Node, name))]
+    pools = (resources.by_name(tx, Pool, node.spec.pool) for node in nodes)
+    days = min((pool.spec.retired_volume_days for pool in pools if pool is not None), default=RETIRED_VOLUME_DAYS)
+    instance = next((node.name for node in nodes if node.spec.provider != "agent"), None)
+    limit = "" if instance is None else f", but only until the cloud instance {instance} is terminated"
+    return f"{quoted('undo', owner)} brings the data back for {days:g} day{'s' * (days != 1)}{limit}"
+
+
+def _list_named(tx: Tx, bundle: Bundle, lookups: Lookups) -> dict[Ref, Volume | None]:
+    """Return the volumes that the bundle's spec names, in order."""
+    try:
+        jobs = expected_jobs(bundle.ref, bundle.spec, lookups)
+    except Invalid:
+        return {}
+    refs = (Ref("volume", name, bundle.project) for job in jobs for name in job.spec.volumes.values())
+    return {ref: resources.by_name(tx, Volume, ref.name, ref.project) for ref in refs}
+
+
+def describe_existing_data(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator[str]:
+    """Say which data an applied bundle leaves behind, and which it finds, if its jobs are not using it already."""
+    may_mount = bundle.spec.volumes or any(entry.container or entry.template for entry in bundle.spec.jobs)
+    named = _list_named(tx, bundle, lookups) if may_mount else {}
+    for ref in _list_persistent(tx, bundle) if bundle.status.data or bundle.spec.persistent_volumes else ():
+        if ref not in named:
+            yield f"no job of {bundle.ref} mounts {ref} any more; its data is kept, but no other volume takes it over"
+    for ref, volume in named.items():
+        if volume is None:
+            continue
+        adopt, status = quoted("volume adopt", Name(ref)), volume.status
+        if status.unclaimed:
+            yield f"{ref} has an unclaimed copy on {status.unclaimed[-1].node}; its jobs wait until you run {adopt}"
+        elif volume.node is not None and volume.is_persistent and not status.users:
+            yield f"reusing {ref}, on {volume.node}"
+        elif volume.node is not None and bundle.spec.persistent_volumes and not volume.is_persistent:
+            yield f"{ref} is now persistent: it is kept until you run {quoted('delete', ref)}"
+        elif status.current is None and not status.users and status.copies and status.copies[-1].state == "retired":
+            yield f"{ref} starts empty; {adopt} brings back its retired copy {status.copies[-1].id}"
+
+
+def reclaim_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
+    """Give a bundle that an undo has restored its data back. Returns a warning about the volumes that have none."""
+    named = _list_named(tx, restored, lookups) if isinstance(restored, Bundle) else {}
+    in_use = {name for job in list_jobs(tx, restored.uid) if not job.deleting for name in job.spec.volumes.values()}
+    empty = [str(ref) for ref in named if not reclaim(tx, ref) and ref.name not in in_use]
+    return (f"will start with empty volumes: {abridged(empty, MAX_NAMED)}",) if empty else ()

@@ -26,7 +26,7 @@ from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.hooks import admit, hooks_of
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import warn_of_lost_volumes
+from rmctl.api.http.resources.volumes import describe_retention, warn_of_lost_volumes
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_blobs
@@ -160,11 +160,15 @@ def apply(
     written, store_warnings = _store(tx, ref, live, merged.fields, options, lookups, moved=merged.moved)
     managed_fields.put_texts(tx, written.uid, merged.owners)
     warnings += [*store_warnings, *_warn_of_pause(tx, written)]
+    if live is None or written.generation != live.generation:
+        warnings += hooks_of(ref.kind).advice(tx, written, lookups)
     if live is None:
         return WriteResult(written, "created", tuple(warnings))
     if written.generation != live.generation:
         warnings += _warn_of_undone(tx, undone, written)
     result = _result(tx, live, written, warnings, options, lookups)
+    if result.interrupted.volumes:
+        result = result.with_warnings([f"retiring volumes: {describe_retention(tx, ref, result.interrupted.volumes)}"])
     return replace_with(result, retained=merged.retained) if merged.retained else result
 
 
@@ -202,7 +206,7 @@ def _merge(
     if rejected:
         raise _ownership_conflict(submission.ref, rejected)
     applied = merge.without_paths(desired, [conflict.path for conflict in skipped])
-    merged = merge.three_way(current, owners.get(manager, {}), applied, others)
+    merged = merge.three_way(current, owners.get(manager, hooks_of(live.ref.kind).unowned_fields), applied, others)
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
@@ -248,7 +252,7 @@ def delete(
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
-    lost_volumes = () if after is None else warn_of_lost_volumes(tx, after)
+    lost_volumes = () if after is None else tuple(warn_of_lost_volumes(tx, after))
     return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller)))
 
 

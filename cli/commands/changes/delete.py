@@ -7,16 +7,18 @@ from typing import Annotated, Any
 
 import typer
 
-from rmctl.cli.client import paths
+from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
 from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, preview_deletions, request_deletions
 from rmctl.cli.client.fetching import select_targets
+from rmctl.cli.client.kinds import NODE, VOLUME
+from rmctl.cli.client.patching import patch_resource
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
 from rmctl.cli.errors import ApiStatusError, UsageError
-from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, DeleteVolumes, EnvFiles
+from rmctl.cli.manifests.compose_options import ComposeName, ComposeOptions, EnvFiles
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
@@ -70,21 +72,23 @@ def delete(
     ] = "",
     env_files: EnvFiles = None,
     name: ComposeName = "",
-    delete_volumes: DeleteVolumes = False,
+    delete_volumes: Annotated[
+        bool, typer.Option("--delete-volumes", help="also delete the bundles' volumes and their data")
+    ] = False,
+    copy: Annotated[str | None, typer.Option(metavar="ID", help="delete only this retired copy of a volume")] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="delete a volume's data without a confirmation prompt")] = False,
+    abandon_volumes: Annotated[
+        bool, typer.Option("--abandon-volumes", help="delete a node even though it holds persistent volumes")
+    ] = False,
 ) -> int:
     """Stop the resources' jobs and delete the resources.
 
-    Exits 2 if a compose file's bundle has volumes, unless --delete-volumes is passed. Exits 3 if a named resource does
-    not exist, and 7 on timeout.
+    Persistent volumes are kept, unless they are named or --delete-volumes is passed. Exits 2 if a compose file's bundle
+    has scoped volumes, 3 if a named resource does not exist or is in use, and 7 on timeout.
     """
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
-    if dry_run not in ("", "server"):
-        raise UsageError(f'--dry-run "{dry_run}": must be server')
-    if force and dry_run:
-        raise UsageError("--force and --dry-run cannot be combined")
-    if force and not reason:
-        raise UsageError("--force requires --reason, which is recorded in the audit log")
+    _check_flags(dry_run, reason, force=force)
     output_format = session.output("json", "yaml", "name")
     compose = ComposeOptions(env_files, name=name)
     if not files:
@@ -96,10 +100,17 @@ def delete(
     else:
         targets = _select_by_label(session, what or [], selector)
         ignore_not_found = True  # another client may delete a selected resource first
+    if copy is not None:
+        return _delete_copy(session, targets, copy, is_plain=not (dry_run or force or uid or output_format), yes=yes)
+    if delete_volumes and not force and (owned := volumes.owned_by(session, targets)):
+        targets, ignore_not_found = list(dict.fromkeys((*targets, *owned))), True  # they may have outlived the bundle
     if uid and len(targets) != 1:
         raise UsageError("--uid requires exactly one resource")
     if force:
         return _force_delete(session, targets, uid, reason, output_format)
+    if not (dry_run or yes or delete_volumes):
+        volumes.confirm_deletion(session, targets)
+    _abandon_volumes(session, targets if abandon_volumes and not dry_run else ())
     accepted, missing, in_use = _request_deletion(session, targets, uid, dry_run=bool(dry_run))
     deleting = accepted
     while wait and deleting and not dry_run:
@@ -120,6 +131,32 @@ def delete(
     if missing and not ignore_not_found:
         raise missing[0] if len(missing) == 1 else SeveralMissing(missing)
     return 0
+
+
+def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:
+    if dry_run not in ("", "server"):
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
+    if force and dry_run:
+        raise UsageError("--force and --dry-run cannot be combined")
+    if force and not reason:
+        raise UsageError("--force requires --reason, which is recorded in the audit log")
+
+
+def _delete_copy(session: Session, targets: Sequence[Target], copy: str, *, is_plain: bool, yes: bool) -> int:
+    if not is_plain or [target.kind.name for target in targets] != [VOLUME.name]:
+        raise UsageError("--copy requires one volume, and cannot be combined with --dry-run, --force, --uid or -o")
+    if not yes:
+        volumes.confirm_deletion(session, targets, copy)
+    volumes.request(session, targets[0], "delete", copyId=copy)
+    out(f"copy {copy} of {targets[0]} is being deleted")
+    return 0
+
+
+def _abandon_volumes(session: Session, targets: Sequence[Target]) -> None:
+    for node in (target for target in targets if target.kind.name == NODE.name):
+        from rmctl.resources.kinds.volume import ABANDON_ANNOTATION
+
+        patch_resource(session, node, {"metadata": {"annotations": {ABANDON_ANNOTATION: "true"}}})
 
 
 def _targets(
@@ -164,7 +201,10 @@ def _request_deletion(
 
     Any other error is raised.
     """
-    results = list(zip(targets, request_deletions(session, targets, uid, dry_run=dry_run), strict=True))
+    others = [target for target in targets if target.kind.name != VOLUME.name]
+    results = list(zip(others, request_deletions(session, others, uid, dry_run=dry_run), strict=True))
+    doomed = (target for target in targets if target.kind.name == VOLUME.name)
+    results += [(volume, volumes.delete(session, volume, uid, dry_run=dry_run)) for volume in doomed]
     errors = [(target, error) for target, error in results if error is not None]
     return (
         [target for target, error in results if error is None],

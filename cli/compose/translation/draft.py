@@ -11,6 +11,7 @@ from typing import Any
 from rmctl.cli.compose.findings import Finding, warning
 from rmctl.cli.compose.local_files import LocalFiles
 from rmctl.cli.compose.project import Project
+from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
@@ -66,6 +67,7 @@ class BundleDraft:
     """By service name."""
     volumes: dict[str, tuple[str, Setting]] = field(default_factory=dict)
     """The compose volume or local path that each bundle volume stands for, and its first mount."""
+    named_volumes: dict[str, NamedVolume] = field(default_factory=dict)
     passwords: set[str] = field(default_factory=set)
     """The values to keep out of the bundle wherever they occur."""
     private_files: set[Path] = field(default_factory=set)
@@ -80,7 +82,7 @@ class BundleDraft:
         return Setting(self.project.document)
 
     def has_custom_name(self, declaration: Setting) -> bool:
-        """Whether a top-level network or volume sets `name`. An external one always has a name, and is rejected."""
+        """Whether a top-level network or volume sets `name`. An external one always has a name, and does not count."""
         is_default = declaration["name"].text == f"{self.project.name}_{declaration.key}"
         return not is_default and not declaration["external"].flag
 

@@ -166,9 +166,9 @@ NETWORK: Table = {
     "labels": LABELS,
 }
 VOLUME: Table = {
-    "name": CONVERTED,
+    **dict.fromkeys(("name", "external"), CONVERTED),
     "driver": Unsupported(USE_NODE_STORAGE, ("local",)),
-    **dict.fromkeys(("driver_opts", "external"), Unsupported(USE_NODE_STORAGE)),
+    "driver_opts": Unsupported(USE_NODE_STORAGE),
     "labels": LABELS,
 }
 FILE_SOURCE: Table = {

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from rmctl.cli.compose.local_files import LocalPath, PathKind
+from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
 from rmctl.cli.compose.translation.draft import MAX_SECRET_BYTES, BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import find_passwords, is_confidential_file
@@ -66,12 +67,16 @@ def translate_volumes(bundle: BundleDraft, job: JobDraft) -> None:
 def _mount_volume(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
     source, target = mount["source"].text, _claim(job, mount["target"].text, mount)
     if source:
-        if bundle.has_custom_name(bundle.document["volumes"][source]):
-            declared = bundle.document["volumes"][source]["name"]
-            bundle.warn(declared, "the volume belongs to this bundle, and is not the engine's volume with this name")
+        declared = bundle.document["volumes"][source]
+        is_named = bundle.has_custom_name(declared) or declared["external"].flag
+        if is_named:
             volumes = bundle.document["volumes"].children
-            source = min(volume.key for volume in volumes if volume["name"].text == declared.text)
+            source = min(volume.key for volume in volumes if volume["name"].text == declared["name"].text)
         name = _bundle_volume(bundle, source, mount)
+        if is_named:
+            bundle.named_volumes[name] = NamedVolume(
+                names.volume_name(declared["name"].text), declared["external"].flag
+            )
     else:
         name = names.with_hash(names.volume_name(target), target)
     job.put("container.volumes", target, name + _mode(mount), mount)
@@ -123,7 +128,8 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
         entry = _file_entry(bundle, source, local, mount["source"], is_read_only=is_read_only)
     job.put("files", target, entry, mount)
     if not is_read_only:
-        bundle.warn(mount, f"{shown} is copied to the node and cannot store data; add :ro, or use a named volume")
+        fill = ", which `rmctl volume import` can fill" if local.kind is PathKind.DIRECTORY else ""
+        bundle.warn(mount, f"{shown} is copied to the node and cannot store data; add :ro, or use a named volume{fill}")
 
 
 def _has_writer(bundle: BundleDraft, source: str) -> bool:

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
 from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, desired_document, held_document, texts_of
 from rmctl.controllers.kinds.bundle.members import member_counts
-from rmctl.controllers.kinds.bundle.replica_data import plan_data, released_nodes, with_replica_data
+from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
@@ -94,7 +94,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         children=children,
         texts=texts_of(children, expected),
         events=(*_events(bundle, status, children), *data.events),
-        enqueue=(*data.enqueue, *plan.surplus.enqueue, *released_nodes(bundle.status.data, data.replicas)),
+        enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),
         requeue_after=requeue_after,
     )
 
@@ -174,7 +174,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         return Decision(status, children=children)
     finalizers = tuple(name for name in bundle.finalizers if name != JOBS_FINALIZER)
     events = (Event("BundleDeleted", "bundle deleted"),) if JOBS_FINALIZER in bundle.finalizers else ()
-    return Decision(status, finalizers=finalizers, events=events, enqueue=released_nodes(bundle.status.data, {}))
+    return Decision(status, finalizers=finalizers, events=events)
 
 
 def _with_finalizer(finalizers: tuple[str, ...]) -> tuple[str, ...] | None:

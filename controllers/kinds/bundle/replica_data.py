@@ -44,7 +44,10 @@ def plan_data(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView,
         jobs = [job for job in view.jobs if job.spec.role == role]
         before = bundle.status.data.get(role, NO_DATA)
         data = _current_data(bundle, role, desired, jobs)
-        if data.node is not None and data.node == before.node and _is_abandoned(bundle, before, view):
+        fixed = _list_fixed_nodes(jobs, view)
+        if fixed and data.node not in fixed:
+            data = data.model_copy(update={"node": fixed[0]})
+        if data.node is not None and data.node == before.node and not fixed and _is_abandoned(bundle, before, view):
             plan, data = _start_over(plan, role, data, jobs, now)
         elif data.node is not None and (data.node in view.data_nodes or before.node is None):
             data = data.model_copy(update={"restarted_at": _last_restart(bundle, data)})
@@ -59,7 +62,7 @@ def _current_data(bundle: Bundle, role: str, desired: Sequence[JobSpec], jobs: S
     specs = (*desired, *(job.spec for job in jobs))
     is_changing = any(map(_has_old_instance, jobs))
     names = {name for spec in specs for name in spec.bundle_volumes}
-    names |= {name for name in before.volumes if is_changing or (desired and name in bundle.spec.volumes)}
+    names |= {name for name in before.volumes if is_changing or (desired and name in bundle.spec.volume_names)}
     prefix = f"{bundle.uid}.{bundle.generation}.{role}"
     volumes = {name: before.volumes.get(name, f"{prefix}.{name}") for name in sorted(names)}
     storing = {spec.job_name for spec in specs if spec.shares_replica and spec.keeps_data}
@@ -67,6 +70,13 @@ def _current_data(bundle: Bundle, role: str, desired: Sequence[JobSpec], jobs: S
         return NO_DATA
     used = (job.status.data_node for job in jobs if job.spec.job_name in storing)
     return before.model_copy(update={"node": before.node or next(filter(None, used), None), "volumes": volumes})
+
+
+def _list_fixed_nodes(jobs: Sequence[Job], view: BundleView) -> list[str]:
+    """Return the nodes of the volumes that the replica must follow: persistent ones, and those moved or restored."""
+    names = (name for job in jobs if job.spec.shares_replica and not job.deleting for name in job.spec.volumes.values())
+    volumes = (view.volumes[name] for name in names if name in view.volumes)
+    return [volume.node for volume in volumes if volume.node and (volume.is_persistent or volume.was_placed)]
 
 
 def _has_old_instance(job: Job) -> bool:
@@ -115,16 +125,18 @@ def _is_waiting_for_data(job: Job) -> bool:
 
 
 def _events(role: str, before: ReplicaData, after: ReplicaData) -> list[Event]:
-    deleted = sorted(before.volumes.keys() - after.volumes.keys()) if before.node else ()
-    messages = [f'deleting volume "{name}" of the {role} replica on {before.node}' for name in deleted]
-    if after.node not in (None, before.node):
-        messages.append(f"the {role} replica stores its data on {after.node}, and can run only there")
-    return [Event("BundleUpdated", message) for message in messages]
+    message = f"the {role} replica stores its data on {after.node}, and can run only there"
+    return [] if after.node in (None, before.node) else [Event("BundleUpdated", message)]
 
 
-def released_nodes(before: Mapping[str, ReplicaData], after: Mapping[str, ReplicaData]) -> tuple[Ref, ...]:
-    """Return the nodes whose volumes have changed, which may have kept an idle cloud instance from being terminated."""
-    return tuple(Ref("node", data.node) for role, data in before.items() if data.node and data != after.get(role))
+def changed_volumes(bundle: Bundle, after: Mapping[str, ReplicaData]) -> list[Ref]:
+    """Return the bundle volumes that have lost their ID, and whose data may therefore be retired."""
+    return [
+        Ref("volume", f"{bundle.name}.{role}.{name}", bundle.project)
+        for role, data in bundle.status.data.items()
+        for name, volume_id in data.volumes.items()
+        if after.get(role, NO_DATA).volumes.get(name) != volume_id
+    ]
 
 
 def with_replica_data(documents: Mapping[str, Document], plan: DataPlan) -> dict[str, Document]:

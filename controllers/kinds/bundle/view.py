@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from rmctl.resources.kinds.job_references import job_references, reference_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template, TemplateSpec
+from rmctl.resources.kinds.volume import Volume
 
 
 class Domain(NamedTuple):
@@ -56,6 +57,8 @@ class BundleView:
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
     """The nodes that the replicas are bound to, unless they have been deleted."""
     obstacles: Obstacles = field(default_factory=dict)
+    volumes: Mapping[str, Volume] = field(default_factory=dict)
+    """The volumes with data that the jobs which share a replica name, unless the data is scoped and was abandoned."""
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -70,7 +73,18 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     bound = (reader.by_name(Node, data.node) for data in bundle.status.data.values() if data.node)
     data_nodes = {node.name: node for node in bound if node is not None}
     is_awaited, obstacles = _is_awaited(bundle, reader), find_obstacles(bundle, jobs, reader)
-    return BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles)
+    volumes = {volume.name: volume for volume in _read_volumes(bundle, jobs, reader)}
+    return BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles, volumes)
+
+
+def _read_volumes(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> Iterator[Volume]:
+    for job in (job for job in jobs if job.spec.shares_replica and not job.deleting):
+        for mount, name in job.spec.volumes.items():
+            volume = reader.by_name(Volume, name, bundle.project)
+            if volume is not None and volume.node is not None and volume.is_for(job.claim_on(mount)):
+                node = reader.by_name(Node, volume.node)
+                if volume.is_persistent or not (node is None or node.status.given_up):
+                    yield volume
 
 
 def _is_awaited(bundle: Bundle, reader: FleetReader) -> bool:

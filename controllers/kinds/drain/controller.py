@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volume_requests import MoveVolume
 from rmctl.controllers.kinds.drain import jobs, report
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles
@@ -78,6 +79,7 @@ class DrainController:
         return Decision(
             status,
             children=() if phase in DRAIN_ENDS else migrations,
+            changes=() if phase in DRAIN_ENDS or context.late else _volumes_to_move(context),
             events=report.events(resource, status),
             enqueue=_refs_to_enqueue(resource, view, status),
             requeue_after=None if is_finished else POLL_INTERVAL_SECONDS,
@@ -104,7 +106,14 @@ class _ReconcileContext:
         urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # IMMEDIATE only waives `Busy`
         timeout_seconds = self.status.timeout_ms / 1000
         return DrainContext(
-            self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late
+            self.drain.spec,
+            urgency,
+            timeout_seconds,
+            self.view.node,
+            self.view.pool,
+            self.now,
+            self.late,
+            self.view.volume_moves,
         )
 
 
@@ -149,8 +158,9 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     node = context.drain.spec.node
     previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
     obstacles = find_obstacles(context.view.jobs, context.terms)
+    staying = {*obstacles, *(ref for move in context.view.volume_moves for ref in move.jobs)}
     movable = (
-        observed for observed in context.view.jobs if observed.needs_target(node) and observed.ref not in obstacles
+        observed for observed in context.view.jobs if observed.needs_target(node) and observed.ref not in staying
     )
     waiting = sorted(movable, key=lambda observed: observed.active_migration is None)
     targets: Mapping[Ref, MoveTarget] = {}
@@ -183,6 +193,18 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     return tuple(entries), tuple(migrations)
 
 
+def _volumes_to_move(context: _ReconcileContext) -> tuple[MoveVolume, ...]:
+    """Begin one move at a time, so that each finds the capacity that the previous ones have left."""
+    moves = context.view.volume_moves
+    if not moves or any((operation := move.volume.status.operation) and operation.group for move in moves):
+        return ()
+    obstacles = find_obstacles(context.view.jobs, context.terms)
+    idle = (move for move in moves if move.volume.node == context.drain.spec.node and not move.volume.status.operation)
+    return tuple(MoveVolume(move.volume.ref) for move in idle if not move.problem and move.jobs.isdisjoint(obstacles))[
+        :1
+    ]
+
+
 def _remaining_job(
     context: _ReconcileContext, observed: ObservedJob, target: MoveTarget | None, obstacle: Obstacle | None
 ) -> DrainedJob | Apply:
@@ -200,6 +222,10 @@ def _remaining_job(
         return jobs.entry(observed, "migrating", f"is not on {node}, but holds capacity there for a move")
     if obstacle is not None:
         return jobs.stuck_job(observed, obstacle.reason, obstacle.predicate)
+    if job.spec.active and move is None and (volume_move := context.terms.volume_move_of(job.ref)) is not None:
+        return jobs.entry(
+            observed, "migrating", f"is waiting for {volume_move.volume.ref}, which {volume_move.progress}"
+        )
     no_fit = (
         None
         if target is None or target.node is not None
@@ -274,8 +300,9 @@ def _while_terminating(state: DrainState) -> DrainPhase:
 def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) -> DrainState:
     view, status = context.view, context.status
     node = view.node
-    keep_machine = keeps_machine(context.drain, node)
+    keep_machine = keeps_machine(context.drain, view)
     occupied = any(observed.on_node for observed in view.jobs)
+    occupied |= bool(view.volume_moves) and not (context.late and status.force)
     since = status.terminating_since
     leaving = [
         entry
@@ -284,7 +311,7 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     ]
     return DrainState(
         occupied=occupied or (not keep_machine and bool(view.reservations)),
-        moving=bool(leaving),
+        moving=bool(leaving) or any(not move.problem for move in view.volume_moves),
         timed_out=context.late,
         forced=status.force,
         keep_machine=keep_machine,

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
+from rmctl.controllers.kinds.drain.volumes import VolumeMove
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Proceed, Request, Urgency, Wait
@@ -53,6 +54,11 @@ class DrainContext:
     now: float
     timed_out: bool = False
     """The drain has timed out."""
+    volume_moves: Sequence[VolumeMove] = ()
+
+    def volume_move_of(self, job: Ref) -> VolumeMove | None:
+        """Return the move that takes this job along."""
+        return next((move for move in self.volume_moves if job in move.jobs), None)
 
     @property
     def forced(self) -> bool:
@@ -116,7 +122,10 @@ def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle 
         return _unresponsive_node(terms) or _running_to_completion(terms)
     if not job.spec.active:
         return _disruption_obstacle(verdict)
-    persistent = _unresponsive_node(terms) or _pinned(job, terms.spec.node) or _missing_secret(observed)
+    move = terms.volume_move_of(job.ref)
+    if move is not None and move.volume.status.operation is not None:
+        return None
+    persistent = _unresponsive_node(terms) or _pinned(job, terms.spec.node, move) or _missing_secret(observed)
     if persistent is not None:
         return persistent
     if observed.restarts_itself:
@@ -149,7 +158,13 @@ def _running_to_completion(terms: DrainContext, state: str = "has not completed 
     return Obstacle("RunningToCompletion", f"{waiting}, then evicting it" if terms.forced else waiting)
 
 
-def _pinned(job: Job, node: str) -> Obstacle | None:
+def _pinned(job: Job, node: str, move: VolumeMove | None) -> Obstacle | None:
+    if move is not None:
+        return (
+            Obstacle("Pinned", f"is pinned to {node}: {move.volume.ref} cannot move: {move.problem}")
+            if move.problem
+            else None
+        )
     if job.spec.node == node:
         return Obstacle("Pinned", f"is pinned to {node} by its `node` field")
     container = job.spec.container
@@ -157,7 +172,7 @@ def _pinned(job: Job, node: str) -> Obstacle | None:
         return _pinned_with_replica(job, node)
     volumes = container.data_sources
     volume_list = f"volume {volumes[0]}" if len(volumes) == 1 else f"volumes {', '.join(volumes)}"
-    remedy = _stop_remedy(job)
+    remedy = f"use --move-volumes to move it, or {_stop_remedy(job)}" if job.spec.volumes else _stop_remedy(job)
     return Obstacle("Pinned", f"is pinned to {node} by its {volume_list}; {remedy}")
 
 

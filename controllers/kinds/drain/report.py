@@ -54,7 +54,7 @@ def with_conditions(drain: Drain, status: DrainStatus, view: DrainView) -> Drain
     drain_conditions = [ready]
     if status.phase in ("partial", "failed") and not status.cancelled:
         reason = "Partial" if status.phase == "partial" else "TerminateFailed"
-        remaining = f"; remaining: {_describe_remaining(status)}" if status.phase == "partial" else ""
+        remaining = f"; remaining: {_describe_remaining(status, view)}" if status.phase == "partial" else ""
         drain_conditions.append(
             condition("Stalled", True, reason, f"{ready.message}{remaining}. {_remedy(drain, status)}")
         )
@@ -69,7 +69,7 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView) -> Condition:
     if status.cancelled:
         why = f": {drain.spec.cancel.reason}" if drain.spec.cancel and drain.spec.cancel.reason else ""
         return condition("Ready", True, "Cancelled", f"was cancelled{why}")
-    counts, keep_machine = status.counts, keeps_machine(drain, view.node)
+    counts, keep_machine = status.counts, keeps_machine(drain, view)
     progress = f"{counts.moved} of {counted(counts.total, 'job')} moved off {node}"
     until = "" if status.ends_at is None else f" until {rfc3339(float(int(status.ends_at)))}"
     match status.phase:
@@ -78,7 +78,7 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView) -> Condition:
         case "migrating":
             return condition("Ready", False, "Migrating", f"is moving jobs{until}: {progress}")
         case "waiting":
-            return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status)}")
+            return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status, view)}")
         case "terminating" if any(job.status == "terminated" for job in status.jobs) and counts.total:
             action = "the remaining jobs on" if keep_machine else "the remaining jobs and terminating"
             return condition("Ready", False, "Terminating", f"timed out: stopping {action} {node}")
@@ -104,10 +104,11 @@ def _describe_done(drain: Drain, view: DrainView) -> str:
     state = "is running only node services" if view.has_node_services else "has no jobs"
     reserved = join_names([str(reservation.ref) for reservation in view.reservations])
     message = f"{node.name} {state} and stays cordoned until you run `rmctl uncordon {node.name}`"
+    message += "; it still holds current or retired copies of persistent volumes" if view.has_persistent_data else ""
     return message + (reserved and f"; still reserved by {reserved}")
 
 
-def _describe_remaining(status: DrainStatus) -> str:
+def _describe_remaining(status: DrainStatus, view: DrainView) -> str:
     """List the remaining jobs and reservations, grouped by reason."""
     reasons: dict[str, list[str]] = {}
     for job in status.jobs:
@@ -115,6 +116,8 @@ def _describe_remaining(status: DrainStatus) -> str:
             reasons.setdefault(job.reason, []).append(job.job_id)
     for reservation in status.reservations:
         reasons.setdefault(reservation.reason, []).append(f"reservation/{reservation.name}")
+    for move in view.volume_moves:
+        reasons.setdefault(move.progress, []).append(str(move.volume.ref))
     return "; ".join(f"{join_names(names)} ({reason})" for reason, names in reasons.items())
 
 
@@ -125,7 +128,7 @@ def join_names(names: Sequence[str]) -> str:
 
 def _remedy(drain: Drain, status: DrainStatus) -> str:
     node = drain.spec.node
-    retry = f"Run `rmctl drain {node}` to retry"
+    retry = f"Run `rmctl drain {node}{' --move-volumes' * drain.spec.move_volumes}` to retry"
     if status.phase == "failed":
         return f"{retry}, or `rmctl why node/{node}` for details"
     if not status.force_helps:

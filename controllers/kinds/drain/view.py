@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from rmctl.controllers.cloud.provider_requests import TERMINATE
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.retained_volumes import must_stay
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
+from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.workloads.disruption import Budget
@@ -38,11 +40,15 @@ class DrainView:
     """The node runs node services, which a drain never moves."""
     cordoned: bool = True
     """The node is still cordoned by a drain."""
+    volume_moves: Sequence[VolumeMove] = ()
+    has_persistent_data: bool = False
+    """Whether persistent volumes stay on the node, and so keep its instance."""
 
 
-def keeps_machine(drain: Drain, node: Node | None) -> bool:
-    """Return True if the machine is left running after the drain: it is self-registered, or `whenEmpty` is `keep`."""
-    return drain.spec.when_empty == "keep" or node is None or node.spec.provider == "agent"
+def keeps_machine(drain: Drain, view: DrainView) -> bool:
+    """Return True if the machine is left running after the drain: by request, or because it must not be terminated."""
+    is_needed = view.node is None or view.node.spec.provider == "agent" or view.has_persistent_data
+    return drain.spec.when_empty == "keep" or is_needed
 
 
 def observe(drain: Drain, reader: FleetReader) -> DrainView:
@@ -52,11 +58,14 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
     on_node = {ref for ref in owners if ref.kind == "job"}
     recorded = {job_ref(entry.job_id, entry.project) for entry in drain.status.jobs}
     jobs = observe_jobs(on_node, recorded, reader)
+    moves = read_volume_moves(drain.spec.node, drain.spec, drain.status.started, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
     return DrainView(
         node=node,
         pool=None if node is None else reader.by_name(Pool, node.spec.pool),
         jobs=jobs,
+        volume_moves=moves,
+        has_persistent_data=node is not None and must_stay(node, reader.data_on(node.name)),
         reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
         placement_inputs=read_placement_inputs(
             [observed.job for observed in jobs if observed.job is not None and observed.on_node], reader

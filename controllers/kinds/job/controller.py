@@ -23,6 +23,7 @@ from rmctl.controllers.kinds.job import (
     shared_node,
     stopping,
     updates,
+    volumes,
 )
 from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
@@ -71,6 +72,7 @@ class JobController:
         Watches(Migration, _migrated_job, on=("spec",)),
         *after.WATCHES,
         reservation_wait.WATCH,
+        volumes.WATCH,
     )
     hooks = Hooks(removal=_drop_rows)
 
@@ -80,7 +82,7 @@ class JobController:
     def decide(self, resource: Job, view: JobView | ArrayView, facts: Facts) -> Decision:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
-        builder = moves.advance(shared_node.track_data(DecisionBuilder.of(resource, view, facts)))
+        builder = moves.advance(volumes.track(shared_node.track_data(DecisionBuilder.of(resource, view, facts))))
         if not resource.deleting and not moves.is_past_point_of_no_return(builder):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)
@@ -143,6 +145,7 @@ also picks up any address or file changes.
 """
 CONVERGE: tuple[Step, ...] = (
     eviction.leave_ended_reservation,
+    volumes.follow,
     cron.close_failed_run,
     updates.cancel_pulls,
     ready_lists.follow,

@@ -19,8 +19,9 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
+from rmctl.resources.values import changed
 
-RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches"}
+RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches", "resuming"}
 """The status fields that are recorded with a scheduling decision, so that it can be replayed."""
 REFUSED_RETRY_SECONDS = 300.0
 """Delay before retrying a node that lacks the job's program, if no other node fits."""
@@ -45,7 +46,7 @@ def placement_request(
     lost = dict(lost_races or {})
     refusals = status.refusals if now is None else known_refusals(status, now)
     refused = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
-    return placement_requests.request_for(
+    request = placement_requests.request_for(
         job.ref,
         job.spec,
         [sibling.job for sibling in view.siblings],
@@ -56,6 +57,7 @@ def placement_request(
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view),
     )
+    return changed(request, resumes=True) if status.resuming and request.pin is not None else request
 
 
 def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal], now: float | None) -> frozenset[str]:
@@ -81,7 +83,9 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
 def _data_of_group(job: Job, view: JobView) -> str | None:
     """Return the node that holds a co-located job's volumes, if any."""
     group = (sibling for sibling in view.siblings if sibling.job.spec.role == job.spec.role)
-    data_nodes = (sibling.data_node for sibling in group if sibling.job.spec.job_name in job.spec.co_locate_with)
+    stored = (sibling.data_node for sibling in group if sibling.job.spec.job_name in job.spec.co_locate_with)
+    fixed = (volume.node for volume in view.neighbor_volumes if not view.node(volume.node or "").abandoned)
+    data_nodes = (*fixed, *stored)
     return next((node for node in data_nodes if node is not None), None)
 
 

@@ -169,7 +169,7 @@ class DecisionBuilder(Builder[JobStatus]):
 def is_draining_node(builder: DecisionBuilder, node: str) -> bool:
     """Return True if the node is draining, in which case no capacity is held there for this job."""
     fleet_node = builder.view.fleet.node(node)
-    return fleet_node is not None and DRAINING in fleet_node.no_schedule
+    return fleet_node is not None and DRAINING in fleet_node.no_schedule and not builder.status.resuming
 
 
 def _unschedulable(placed_on: str | None, refusal: tuple[str, str] | None) -> Condition | None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import Literal
 
 from rmctl.controllers.kinds.job import instances, ready_lists
-from rmctl.controllers.providers.agent_commands import StartRequest
+from rmctl.controllers.providers.agent_commands import StartRequest, pull_request
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
-from rmctl.resources.kinds.job_entry import Container
 from rmctl.resources.kinds.job_references import Place, reference_values
 from rmctl.resources.records.effect import Effect
-from rmctl.resources.records.images import name_of
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, OWN_PORT, RUN_TIME, with_values
 from rmctl.resources.values import changed
 
@@ -35,6 +33,7 @@ def start(
     takes_over: bool = False,
     status: JobStatus | None = None,
     leader: Place | None = None,
+    mounts: Document | None = None,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -60,6 +59,7 @@ def start(
         leader_port=None if leader is None else leader.port,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
+    document |= {"mounts": mounts} if mounts else {}
     if values := reference_values(job.spec.peers) | ({} if run is None else {RUN_TIME: request.run_time}):
         document["spec"] = with_values(document["spec"], values)
     return Effect("StartJob", instance.start_key, PROVIDER, document, target=node)
@@ -112,14 +112,7 @@ def _endpoint_values(place: Place) -> Document:
 
 def pull(job: Job, node: str) -> Effect:
     """Build the command that fetches the current spec's image and blobs ahead of the next run."""
-    container = job.spec.container or Container()
-    login = {} if container.login is None else {"login": container.login.model_dump(mode="json")}
-    digest = job.spec.image_digest
-    image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
-    blobs = {path: {"blob": file.blob} for path, file in job.spec.files.items() if file.blob}
-    request = {"image": image or "", "project": job.project, **login, **({"files": blobs} if blobs else {})}
-    always = {"always": True} if container.pull == "always" and digest is None else {}
-    return Effect(PULL, f"{pull_key_prefix(job)}{node}", PROVIDER, {**request, **always}, target=node)
+    return Effect(PULL, f"{pull_key_prefix(job)}{node}", PROVIDER, pull_request(job), target=node)
 
 
 def check_program(job: Job, node: str) -> Effect:

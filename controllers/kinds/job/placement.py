@@ -7,7 +7,16 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job import instances, launches, messages, queueing, reservation_wait, running, shared_node
+from rmctl.controllers.kinds.job import (
+    instances,
+    launches,
+    messages,
+    queueing,
+    reservation_wait,
+    running,
+    shared_node,
+    volumes,
+)
 from rmctl.controllers.kinds.job.conversions import (
     RECORDED_FIELDS,
     allocation_for,
@@ -118,6 +127,13 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return _let_waiting_jobs_go_first(builder)
     if _primary_goes_first(builder):
         return _wait_for_primary(builder)
+    if (wait := volumes.find_placement_wait(builder)) is not None:
+        ready = condition("Ready", False, "WaitingForVolume", f"is waiting for {wait.subject}")
+        return (
+            _pending(builder)
+            .blocked_by(ready.reason, wait.step)
+            .report(ready, next_reconcile=builder.now + RETRY_SECONDS)
+        )
     if (waiting := _wait_for_data(builder)) is not None:
         return waiting
     if (waiting := reservation_wait.wait_for_reservation(builder)) is not None:
@@ -451,7 +467,8 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
 def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
     """Return what `controllers/planning/replay.py` needs, besides the logs, to reproduce this decision."""
     settings = builder.view.scheduling.to_document()
-    recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS)
+    unset = None if builder.status.resuming else {"resuming"}
+    recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
     return {
         "version": VERSION,
         "seed": builder.facts.seed,
@@ -479,7 +496,9 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
     placed = with_placement(builder.releasing_allocations(), allocation, placement.tier, reservation_of(placement))
     placed = placed.adding(
-        ledger_changes=(Reserve(allocation, request.labels),), events=(event,), enqueue=_jobs_to_enqueue(builder)
+        ledger_changes=(Reserve(allocation, request.labels, request.resumes),),
+        events=(event,),
+        enqueue=_jobs_to_enqueue(builder),
     )
     return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 

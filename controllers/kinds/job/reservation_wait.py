@@ -8,10 +8,10 @@ from rmctl.controllers.kinds.job import ranks
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.placement_requests import asks_of
-from rmctl.controllers.workloads.expansion import BUNDLE_LABEL
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
+from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import JobKey, Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx

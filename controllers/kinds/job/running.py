@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job import (
     ranks,
     replica_restart,
     shared_node,
+    volumes,
 )
 from rmctl.controllers.kinds.job.conversions import unpinned_reason
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
@@ -93,7 +94,7 @@ def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
         return _release(builder, allocation, cause, builder.now)
-    if misplacement := shared_node.describe_misplacement(builder, node):
+    if misplacement := volumes.describe_misplacement(builder, node) or shared_node.describe_misplacement(builder, node):
         return _release(builder, allocation, misplacement, builder.now + shared_node.RECHECK_SECONDS)
     older = blocking_instances(builder)
     if older:
@@ -132,10 +133,19 @@ def issue_start(
         return addresses.wait(builder, node, cite=cite)
     if ranks.is_member(builder) and (missing := ranks.describe_missing_addresses(builder)):
         return builder.report(_starting(f"is assigned to {node} and {missing}"), placed_on=node, cite=cite)
+    if awaited_volume := volumes.describe_start_wait(builder, node):
+        return _wait_for_volume(builder, node, awaited_volume, cite)
     instance = instances.parse_id(builder.wanted)
     leader = ranks.leader_of(builder) if ranks.is_member(builder) else None
     effect = effects.start(
-        builder.job, instance, node, tuple(devices), builder.status.gpu_index, status=planned, leader=leader
+        builder.job,
+        instance,
+        node,
+        tuple(devices),
+        builder.status.gpu_index,
+        status=planned,
+        leader=leader,
+        mounts=volumes.mounts(builder),
     )
     effect = effect if leader is None else effects.prepare(effect, instance)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None
@@ -144,10 +154,21 @@ def issue_start(
     )
 
 
+def _wait_for_volume(builder: DecisionBuilder, node: str, subject: str, cite: Event | None) -> DecisionBuilder:
+    """A new volume is created only on a node that is connected, so a new instance has to boot first."""
+    ready = _booting(builder, node) or _starting(f"is assigned to {node} and is waiting for {subject}")
+    return builder.report(ready, placed_on=node, cite=cite, next_reconcile=builder.now if builder.reserved else None)
+
+
+def _booting(builder: DecisionBuilder, node: str) -> Condition | None:
+    machine = builder.view.node(node).machine
+    return (
+        condition("Ready", False, "Provisioning", f"is waiting for {node}: {machine} is starting") if machine else None
+    )
+
+
 def _wait_for_start(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:
-    machine = builder.view.node(allocation.node).machine
-    if machine:
-        booting = condition("Ready", False, "Provisioning", f"is waiting for {allocation.node}: {machine} is starting")
+    if booting := _booting(builder, allocation.node):
         return builder.with_status(phase="starting").report(booting, placed_on=allocation.node)
     delay = f": {start.error}" if start.error and start.state == "pending" else ""
     if delay and start.error:

@@ -28,14 +28,12 @@ from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause,
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.model import updated
-from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, UNSUPPORTED, EffectRecord
+from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
 from rmctl.resources.version import is_older
 
-PULL_REFUSED = "PULL_REFUSED"
-"""The error code of a pull that keeps failing until an operator intervenes."""
 STALLED_REASONS: tuple[DeferralReason, ...] = (
     "NoImage",
     "NoProgram",

@@ -9,6 +9,7 @@ from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes import list_users
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -20,7 +21,7 @@ from rmctl.controllers.workloads.dependencies import (
     read_dependencies,
     replica_dependencies,
 )
-from rmctl.controllers.workloads.disruption import Budget, is_serving
+from rmctl.controllers.workloads.disruption import Budget, co_located, is_serving
 from rmctl.controllers.workloads.rollout_inputs import latest_restart
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
@@ -33,6 +34,7 @@ from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
@@ -166,6 +168,12 @@ class JobView:
     """The `ready` dependencies that share the replica's node, each paired with the node on which it is ready now."""
     is_placed_early: bool = False
     """The job is placed before its `after` is met, because other jobs cannot start until it has an address."""
+    volumes: Mapping[str, Volume | None] = field(default_factory=dict)
+    """The volumes that the job names, by stored name. None if a volume does not exist."""
+    neighbor_volumes: Sequence[Volume] = ()
+    """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
+    volume_rival: Ref | None = None
+    """A job that is being deleted, and may still be writing to one of this job's volumes."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -196,6 +204,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
     unconnected, all_unconnected = reader.unconnected_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
+    if job.spec.image is not None or job.spec.co_locate_with:
+        own = _with_volumes(job, own, siblings, reader)
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
     migrations = reader.migrations(job)
@@ -230,6 +240,25 @@ def observe(job: Job, reader: FleetReader) -> JobView:
             (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
         ),
     )
+
+
+def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: FleetReader) -> JobView:
+    volumes = {name: reader.by_name(Volume, name, job.project) for name in job.spec.volumes.values()}
+    fixed = [
+        volume
+        for other in co_located(job, siblings)
+        for mount, name in other.spec.volumes.items()
+        if (volume := reader.by_name(Volume, name, job.project)) is not None and not other.deleting
+        if volume.node and (volume.is_persistent or (volume.was_placed and volume.is_for(other.claim_on(mount))))
+    ]
+    if not (volumes or fixed):
+        return view
+    names = sorted({copy.node for volume in (*volumes.values(), *fixed) if volume and (copy := volume.status.current)})
+    view = changed(view, nodes={name: node for name in names if (node := _find_node(name, reader))} | dict(view.nodes))
+    shared = (Ref("volume", job.spec.volumes[name], job.project) for name in job.spec.bundle_volumes)
+    rivals = (user.ref for ref in shared for user in list_users(ref, reader) if user.deleting and user.uid != job.uid)
+    neighbors = [volume for volume in fixed if volume.is_persistent or not view.node(volume.node or "").abandoned]
+    return changed(view, volumes=volumes, neighbor_volumes=neighbors, volume_rival=next(rivals, None))
 
 
 def _ready_on(job: Job, reader: FleetReader) -> str | None:

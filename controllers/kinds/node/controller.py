@@ -199,6 +199,14 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
         or after_loss
         or termination.after_deletion(node, now)
     )
+    is_gone = reclaimed or ENDED_ANNOTATION in node.annotations or builder.liveness.terminated
+    if (
+        terminate is not None
+        and node.status.terminate is None
+        and not is_gone
+        and retained_volumes.must_stay(node, view.data)
+    ):
+        builder, terminate = builder.reporting(retained_volumes.node_condition(node, view.data)), None
     if allocations and (terminate is not None or builder.liveness.phase == "terminated"):
         builder = builder.requeue_at(now + termination.JOB_CHECK_SECONDS)
         if not _drain_ends_jobs(builder):
@@ -258,9 +266,11 @@ def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
     since = termination.idle_since(node, now, unused=builder.liveness.phase == "running" and not in_use)
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
-    if expired and view.volume_owners:
-        builder = builder.reporting(retained_volumes.node_condition(node, view.volume_owners))
-    drains = termination.drains(node, view.drain, allocations, idle=expired and not view.volume_owners)
+    is_drained = view.drain is not None and view.drain.status.phase == "done" and since is not None
+    is_retained = view.data and (expired or (is_drained and retained_volumes.must_stay(node, view.data)))
+    if is_retained and not retained_volumes.is_retained(builder.conditions):
+        builder = builder.reporting(retained_volumes.node_condition(node, view.data))
+    drains = termination.drains(node, view.drain, allocations, idle=expired and not view.data)
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
 

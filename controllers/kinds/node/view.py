@@ -24,7 +24,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
 from rmctl.resources.records.machine import are_planned
-from rmctl.store.capacity.volumes import VolumeOwner
+from rmctl.store.capacity.volumes import NodeData
 
 NO_SILENCE = Silence(1, ())
 
@@ -66,8 +66,8 @@ class NodeView:
     """Node services, keyed by the name that each service's job has, or would have, on this node."""
     service_jobs: Collection[str] = ()
     """The names in `services` for which a job exists."""
-    volume_owners: Sequence[VolumeOwner] = ()
-    """The jobs and bundles whose volumes prevent the instance from being terminated when idle."""
+    data: Sequence[NodeData] = ()
+    """The data that keeps the instance from being terminated: any when it is idle, and persistent data always."""
 
     @property
     def pool_spec(self) -> PoolSpec | None:
@@ -112,7 +112,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         interruption=_find_interruption(node, reader),
         services=services,
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
-        volume_owners=retained_volumes.observe(node, allocations, reader),
+        data=retained_volumes.observe(node, allocations, reader),
     )
 
 

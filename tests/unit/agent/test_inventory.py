@@ -150,6 +150,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
         ("container-options", VERSION, []),
         ("env-references", VERSION, []),
         ("streams", VERSION, []),
+        ("volumes", VERSION, []),
     ]
     reported.images.append("registry.example/encoder:3")
     reported.nics.add(name="eth9", addresses=["10.0.0.9"], speed_mbit=25_000)

@@ -15,8 +15,6 @@ from structlog.testing import capture_logs
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.job_data import JobData
-from rmctl.agent.jobs.unclaimed import UnclaimedVolumes
-from rmctl.agent.start_request import Container
 from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
 
@@ -27,7 +25,7 @@ RENAMED = f".deleted-1-{NAME}"
 
 def job_data(data: Path) -> JobData:
     """The JobData of a newly started agent that has no container engine."""
-    return JobData(data, ImageManager("none"), UnclaimedVolumes())
+    return JobData(data, ImageManager("none"))
 
 
 def leave_file(data: Path, name: str = NAME) -> Path:
@@ -80,14 +78,13 @@ def test_a_new_job_does_not_start_until_the_old_directory_is_renamed(tmp_path: P
     assert list(tmp_path.rglob("file")) == [new]
 
 
-def test_only_a_new_job_with_volumes_waits_for_old_volumes_to_be_removed(tmp_path: Path):
+def test_a_new_job_waits_for_the_volumes_of_the_old_image_to_be_removed(tmp_path: Path):
+    agent = job_data(tmp_path)
     leave_file(tmp_path)
-    assert [line["part"] for line in remove(job_data(tmp_path), has_volumes=True)] == ["volumes"]
-    assert remaining(tmp_path) == [f"deleted-volumes/{NAME}"]
-    anyio.run(job_data(tmp_path).prepare, START_REQUEST)
-    with_volume = an_order(image="nginx", container=Container(volumes={"/data": "data"}))
+    assert [line["part"] for line in remove(agent, has_volumes=True)] == ["volumes"]
+    assert job_data(tmp_path).list_names() == [NAME]
     with pytest.raises(EngineError, match="volumes of a deleted job with the same name: this node has no container"):
-        anyio.run(job_data(tmp_path).prepare, with_volume)
+        anyio.run(agent.prepare, START_REQUEST)
 
 
 @pytest.mark.needs("root")

@@ -26,7 +26,7 @@ from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.start_request import Applied, Deferred, Probe, Rejected, StartRequest
+from rmctl.agent.start_request import Applied, Container, Deferred, Probe, Rejected, StartRequest
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.agent_report import Instance
@@ -111,14 +111,14 @@ async def test_an_instance_whose_watcher_fails_is_adopted_again(tmp_path: Path) 
 
 async def test_an_instance_that_is_superseded_during_a_slow_start_never_runs(tmp_path: Path, monkeypatch) -> None:
     async with a_node(tmp_path) as node:
-        order, prepare = touching("a"), node.supervisor.volumes.prepare
+        order, prepare = touching("a"), node.supervisor.job_data.prepare
 
         async def reconnect_meanwhile(request: StartRequest) -> None:
             node.supervisor.list_reportable()
             await node.supervisor.supersede(request.instance)
             await prepare(request)
 
-        monkeypatch.setattr(node.supervisor.volumes, "prepare", reconnect_meanwhile)
+        monkeypatch.setattr(node.supervisor.job_data, "prepare", reconnect_meanwhile)
         assert await node.supervisor.start(order, {}) == Rejected(STOPPED_FIRST, "this instance is no longer needed")
         assert ((await node.exit_of(order.instance)).cause, node.files) == ("stopped", [])
 
@@ -202,10 +202,10 @@ async def test_a_new_job_waits_for_a_deleted_job_with_the_same_name_to_stop(tmp_
 
 
 async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tmp_path: Path) -> None:
-    """The engine that holds a container's volumes is unavailable, and their removal cannot be recorded."""
-    (tmp_path / "deleted-volumes").touch()
+    """The engine that holds a container's volumes is unavailable."""
+    container = Container(keep_image_volumes=True)
     directory = InstanceDirectory(tmp_path / "instances" / "old-1-1")
-    directory.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
+    directory.create(an_order(job_uid="old", instance="old-1-1", image="db:1", container=container).to_document())
     (directory.path / "job.json").write_text('{"pid": 0, "start_time": 1, "at": 1, "started": 1}')
     (directory.path / "exit.json").write_text('{"code": 0, "signal": null, "at": 2, "ran_seconds": 1, "reason": ""}')
     async with a_node(tmp_path) as node:

@@ -511,9 +511,9 @@ def test_a_report_about_a_deleted_job_is_not_tracked(store: Store):
 
 def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: UnbatchedFacts):
     directories = (JobDirectory("default", JOB.name, a_job(store)), JobDirectory("default", "b.primary.gone", "gone"))
-    assert facts.find_stale_directories(directories) == directories[1:]
+    assert facts.find_stale_directories("a", directories) == directories[1:]
     store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
-    assert facts.find_stale_directories(directories) == ()
+    assert facts.find_stale_directories("a", directories) == ()
 
 
 @pytest.mark.parametrize(

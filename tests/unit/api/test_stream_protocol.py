@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from rmctl.api.http.stream_relay import BURST_SECONDS, RateLimit
+from rmctl.api.stream_calls import BURST_SECONDS, RateLimit
 from rmctl.resources.streams import Connect, Exec, Malformed, StreamRequest, parse_request, request_document
 
 

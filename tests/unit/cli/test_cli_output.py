@@ -195,10 +195,10 @@ def test_describe_and_why_suggest_the_same_commands(fleet: FakeApi, rmctl: Rmctl
 
 
 def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: Rmctl) -> None:
-    fleet.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
+    fleet.on("GET /apis/rmctl/v1", all_kinds({"name": "vdisks", "singularName": "vdisk", "namespaced": False}))
     fleet.on("GET runs", Response({"items": []}))
-    fleet.lists("volumes", an_object("volume", "a", ("True", "Mounted"), spec={"node": "node-a"}, phase="bound"))
-    assert rmctl("describe", "volume/a").out.splitlines()[2:4] == [
+    fleet.lists("vdisks", an_object("vdisk", "a", ("True", "Mounted"), spec={"node": "node-a"}, phase="bound"))
+    assert rmctl("describe", "vdisk/a").out.splitlines()[2:4] == [
         "Generation  1, observed 1  Node  node-a",
         "Phase       bound",
     ]
@@ -221,7 +221,7 @@ def test_output_for_effects_the_queue_and_events(fleet: FakeApi, rmctl: Rmctl, g
 
 def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     """Covers unresponsive and cordoned nodes, a stale status, pending deletions and an unknown kind."""
-    api.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
+    api.on("GET /apis/rmctl/v1", all_kinds({"name": "vdisks", "singularName": "vdisk", "namespaced": False}))
     blocks = [{"reason": "Cordoned", "by": "ana: kernel update"}]
     silent = ("Unknown", "Silent", "is not responding; it will be declared lost after 1m without a heartbeat")
     deleting = {"deletionTimestamp": ago(3)}
@@ -259,13 +259,14 @@ def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden)
         "schedules": [],
         "webhooks": [],
         "alerts": [],
+        "volumes": [],
         "node-services": [],
         "interruptions": [],
         "drains": [],
         "migrations": [],
-        "volumes": [
-            an_object("volume", "disk-a", ("False", "Formatting", "10 of 100 GiB"), age=55),
-            an_object("volume", "disk-c", ("True", "Mounted", "on node-a"), age=5500),
+        "vdisks": [
+            an_object("vdisk", "disk-a", ("False", "Formatting", "10 of 100 GiB"), age=55),
+            an_object("vdisk", "disk-c", ("True", "Mounted", "on node-a"), age=5500),
         ],
     }.items():
         api.lists(plural, *items)

@@ -24,7 +24,7 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
         "apiVersion": "rmctl/v1",
         "kind": "bundle",
         "metadata": {"name": "shop"},
-        "spec": {"network": "private", "jobs": [PLAIN_JOB]},
+        "spec": {"network": "private", "persistentVolumes": True, "jobs": [PLAIN_JOB]},
     }
     assert (conversion.secret_name, conversion.secret_values, conversion.findings) == ("shop-compose", {}, ())
 

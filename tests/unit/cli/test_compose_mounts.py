@@ -101,7 +101,7 @@ def test_a_mount_that_cannot_work_is_an_error(shop: Shop, mounts: str, expected:
 def test_volumes_with_the_same_engine_name_are_one_volume(shop: Shop) -> None:
     conversion = shop.service("volumes: ['a:/a', 'b:/b']", "volumes: {a: {name: old}, b: {name: old}}")
     assert fields(conversion) == {"container": {"volumes": {"/a": "a", "/b": "a"}}}
-    assert [finding.path for finding in conversion.findings] == [("volumes", "a", "name"), ("volumes", "b", "name")]
+    assert (conversion.document["spec"]["volumes"], conversion.findings) == ([{"name": "a", "use": "old"}], ())
 
 
 def test_nested_local_paths_draw_a_warning(shop: Shop) -> None:

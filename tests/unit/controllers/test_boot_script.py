@@ -191,7 +191,7 @@ def test_install_uses_the_locked_dependencies_despite_transient_failures(
     ]
     (useradd,) = instance.calls("useradd")
     assert f"{useradd}\n" in (ROOT / "docs/systemd.md").read_text(encoding="utf-8")
-    assert any("docker.io" in call.split() for call in instance.calls("apt-get"))
+    assert {"docker.io", "restic", "rsync"} <= {word for call in instance.calls("apt-get") for word in call.split()}
     assert instance.calls("usermod", "systemctl") == [
         "systemctl daemon-reload",
         "usermod -aG docker rmctl-agent",

@@ -377,7 +377,10 @@ def test_a_volume_pins_its_job_and_all_co_located_jobs() -> None:
     assert (requested_migrations(decision), [reason for _, _, reason in job_states(decision)]) == (
         [],
         [
-            "is pinned to a by its volume data; run `rmctl stop b/primary/db --now` to stop it and keep the data",
+            (
+                "is pinned to a by its volume data; use --move-volumes to move it, or "
+                "run `rmctl stop b/primary/db --now` to stop it and keep the data"
+            ),
             "must share a node with b/primary/db, which cannot move now",
         ],
     )

@@ -268,10 +268,9 @@ def test_job_starts_over_after_its_node_is_declared_lost() -> None:
     env.ended().state(home, silent=True, lost=True, abandoned=True).after(5)
     decision = env.run()
     assert env.job.status.node not in (home, None)
-    assert (
-        f"is starting over: its data was on {home}, which was abandoned. "
-        "Its volumes will be empty, unless it returns to a node that still has an old copy"
-    ) in [e.message for e in decision.events]
+    assert (f"is starting over with empty volumes: its data was on {home}, which was abandoned") in [
+        e.message for e in decision.events
+    ]
 
 
 def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.agents.messages import JobDirectory
-from rmctl.api.agents.reports import AgentFacts
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.providers.agent_commands import Command, StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.volume import Copy
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Rejected
 from rmctl.store import events, resources
 from tests.support.builders import a_job_entry, a_pool
@@ -62,12 +61,14 @@ def running(fleet: ElasticFleet) -> dict[str, list[str]]:
     return {name: jobs for name, jobs in nodes.items() if jobs}
 
 
-def volume(fleet: ElasticFleet, name: str = "data", role: str = "primary") -> JobDirectory:
-    return JobDirectory("default", f"shop.{role}", fleet.get(SHOP).status.data[role].volumes[name], name)
+def volume(fleet: ElasticFleet, name: str = "data", role: str = "primary") -> Copy:
+    """Return a bundle volume's current copy."""
+    return fleet.get(f"volume/shop/{role}/{name}").status.current
 
 
-def is_deleted(fleet: ElasticFleet, directory: JobDirectory) -> bool:
-    return fleet.facts.find_stale_directories([directory]) == (directory,)
+def is_retired(fleet: ElasticFleet, copy: Copy) -> bool:
+    states = {other.id: other.state for stored in fleet.list("volume") for other in stored.status.copies}
+    return states[copy.id] == "retired"
 
 
 def set_active(fleet: ElasticFleet, *, active: bool) -> None:
@@ -139,7 +140,7 @@ def test_a_replica_with_data_stays_and_the_drain_says_why(
     fleet.advance(6)
     remedy = "run `rmctl stop shop --now` to stop it and keep the data"
     assert [(job.obstacle, job.reason) for job in fleet.get("drain/a").status.jobs] == [
-        ("Pinned", f"is pinned to a by its {data}; {remedy}"),
+        ("Pinned", f"is pinned to a by its {data}; {'use --move-volumes to move it, or ' * (mount != '/srv')}{remedy}"),
         ("Pinned", f"is pinned to a by its replica's data; {remedy}"),
     ]
     assert (running(fleet), len(fleet.agents["a"].starts)) == ({"a": ["db", "web"]}, 2)
@@ -154,7 +155,7 @@ def test_the_replica_is_bound_as_soon_as_a_job_with_data_is_running(fleet: Elast
     fleet.becomes_ready = False
     deploy(fleet, service("db", "data"), service("web"), volumes=["data"])
     assert fleet.get(SHOP).status.data["primary"].node == "a"
-    assert [start.spec.volume_ids for start in fleet.agents["a"].starts] == [{"data": volume(fleet).uid}, {}]
+    assert [start.spec.volume_ids for start in fleet.agents["a"].starts] == [{"data": volume(fleet).claim}, {}]
 
 
 def test_the_replica_follows_a_job_that_cannot_start_on_its_node(fleet: ElasticFleet) -> None:
@@ -206,7 +207,7 @@ def test_a_replica_with_data_starts_over_only_when_its_node_is_declared_lost(fle
     assert running(fleet) == {"b": ["web"]}
 
 
-def test_a_replica_that_returns_to_an_abandoned_node_is_not_promised_empty_volumes(fleet: ElasticFleet) -> None:
+def test_a_replica_that_returns_to_an_abandoned_node_does_not_find_its_stale_data(fleet: ElasticFleet) -> None:
     deploy(fleet, service("db", "data"), volumes=["data"])
     data, agent = volume(fleet), fleet.agents["a"]
     fleet.join("b")
@@ -214,15 +215,13 @@ def test_a_replica_that_returns_to_an_abandoned_node_is_not_promised_empty_volum
     agent.instances.clear()
     fleet._connect(agent)
     fleet.advance(5)
-    assert (running(fleet), is_deleted(fleet, data)) == ({"b": ["db"]}, False)
+    assert (running(fleet), agent.copies.by_name[data.name].state) == ({"b": ["db"]}, "retired")
     declare_lost(fleet, "b")
-    assert (running(fleet), agent.starts[-1].spec.volume_ids) == ({"a": ["db"]}, {"data": data.uid})
+    assert (running(fleet), agent.starts[-1].mounts["data"].create) == ({"a": ["db"]}, True)
+    assert [copy.expires_at for copy in fleet.get("volume/shop/data").status.copies] == [None] * 3
     with fleet.store.read() as tx:
         messages = [event.message for event in events.list_for(tx, ref_of(SHOP))]
-    assert (
-        "the primary replica is starting over: its data was on b, which was abandoned. "
-        "Its volumes will be empty, unless it returns to a node that still has an old copy"
-    ) in messages
+    assert "the primary replica is starting over with empty volumes: its data was on b, which was abandoned" in messages
 
 
 @pytest.mark.parametrize("volumes", [["data"], []])
@@ -248,11 +247,6 @@ def test_why_suggests_uncordoning_the_node_with_the_data(fleet: ElasticFleet, na
     fleet.apply(name, spec)
     set_active(fleet, active=True)
     assert fleet.why(DB).steps == ("rmctl uncordon a",)
-
-
-def test_a_server_with_an_empty_database_has_agents_delete_their_volumes(fleet: ElasticFleet) -> None:
-    assert is_deleted(fleet, JobDirectory("default", "shop.primary", "an-id", "data"))
-    assert is_deleted(fleet, JobDirectory("default", "shop.primary.db", "a-uid"))
 
 
 def test_a_stopped_replica_stays_bound_to_a_lost_node_until_it_is_started(fleet: ElasticFleet) -> None:
@@ -312,23 +306,21 @@ def test_a_backup_replica_has_its_own_node_and_volumes(fleet: ElasticFleet) -> N
     assert sorted(running(fleet).values()) == [["backup.db", "backup.web"], ["db", "web"]]
     primary, backup = volume(fleet), volume(fleet, role="backup")
     deploy(fleet, *entries, volumes=["data"], resiliencePolicy=None)
-    assert (is_deleted(fleet, primary), is_deleted(fleet, backup)) == (False, True)
+    assert (is_retired(fleet, primary), is_retired(fleet, backup)) == (False, True)
 
 
-def test_a_volume_is_deleted_with_its_name_and_never_returns(fleet: ElasticFleet) -> None:
-    notified: list[tuple[str, JobDirectory]] = []
-    AgentFacts(fleet.store, lambda node, directory: notified.append((node, directory)))
+def test_a_volume_is_retired_with_its_name_and_starts_empty_when_named_again(fleet: ElasticFleet) -> None:
     deploy(fleet, service("db", "data"), volumes=["data"])
     data = volume(fleet)
     deploy(fleet, service("db"), volumes=["data"])
-    assert (is_deleted(fleet, data), notified) == (False, [])
+    assert not is_retired(fleet, data)
     deploy(fleet, service("db"))
-    assert (is_deleted(fleet, data), notified, fleet.get(SHOP).status.data) == (True, [("a", data)], {})
+    assert (is_retired(fleet, data), fleet.get(SHOP).status.data) == (True, {})
     deploy(fleet, service("db", "data"), volumes=["data"])
     second = volume(fleet)
-    assert (is_deleted(fleet, data), is_deleted(fleet, second)) == (True, False)
+    assert (is_retired(fleet, data), is_retired(fleet, second)) == (True, False)
     fleet.delete(SHOP)
-    assert (is_deleted(fleet, second), notified[1:]) == (True, [("a", second)])
+    assert is_retired(fleet, second)
 
 
 def test_a_volume_survives_a_change_that_is_undone_before_its_job_has_stopped(fleet: ElasticFleet) -> None:
@@ -346,7 +338,7 @@ def test_a_stopped_bundle_is_deleted_while_its_node_is_offline(fleet: ElasticFle
     set_active(fleet, active=False)
     fleet.disconnect("a")
     fleet.delete(SHOP)
-    assert (fleet.get(SHOP), is_deleted(fleet, data)) == (None, True)
+    assert (fleet.get(SHOP), is_retired(fleet, data)) == (None, True)
 
 
 def test_a_cron_job_runs_on_the_node_with_the_replicas_data(fleet: ElasticFleet) -> None:
@@ -367,7 +359,7 @@ def test_an_idle_instance_is_retained_for_a_volume_that_no_job_mounts(fleet: Ela
     node = f"node/{fleet.get(DB).status.node}"
     deploy(fleet, service("web", startMode="manual"), volumes=["data"], network=None)
     fleet.advance(40, step=5)
-    assert "holds volumes for 1 bundle" in fleet.condition(node, "Retained")[1]
+    assert "holds the data of 1 volume" in fleet.condition(node, "Retained")[1]
     deploy(fleet, service("web", startMode="manual"), network=None)
     fleet.advance(10, step=5)
     assert not fleet.cloud.live_instances
@@ -384,14 +376,6 @@ def test_only_a_later_restart_abandons_the_data_on_a_deleted_node(fleet: Elastic
     set_active(fleet, active=True)
     fleet.apply(SHOP, {"restartedAt": earlier})
     assert (running(fleet), fleet.get(SHOP).status.data["primary"].node) == ({}, "a")
-
-
-def test_a_volume_that_a_restored_backup_lacks_is_kept_while_its_bundle_exists(fleet: ElasticFleet) -> None:
-    disowned = JobDirectory("default", "shop.primary", "", "data")
-    deploy(fleet, service("db"))
-    assert not is_deleted(fleet, disowned)
-    fleet.delete(SHOP)
-    assert is_deleted(fleet, disowned)
 
 
 def deploy_on_two_nodes(fleet: ElasticFleet, volume_of_init: str) -> None:
@@ -415,7 +399,7 @@ def test_a_job_with_its_own_volume_elsewhere_does_not_get_an_empty_copy_of_a_bun
     deploy(fleet, *entries, volumes=["data"], network=None)
     fleet.advance(5)
     assert [start.spec.volume_ids for start in fleet.agents["b"].starts] == [{}]
-    assert "its replica's data is on a" in fleet.condition(WEB)[1]
+    assert "volume/shop/primary/data is on a and volume/shop/primary/web/own is on b" in fleet.condition(WEB)[1]
 
 
 def test_jobs_that_switch_to_a_new_bundle_volume_start_on_one_node(fleet: ElasticFleet) -> None:

@@ -102,6 +102,8 @@ CHANGED_VALUES: dict[str, Any] = {
     "files_generation": 7,
     "next_node": "n",
     "data_node": "n",
+    "volumes": ("b.primary.data",),
+    "resuming": True,
     "shares_replica": True,
     "image_digest": "sha256:7",
     "history_generation": 7,

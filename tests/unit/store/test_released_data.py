@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
+from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.kinds.job.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
@@ -56,6 +57,7 @@ class Upgraded:
             self.clock = FrozenClock(database.execute("SELECT max(at) FROM changes").fetchone()[0])
         self.store = Store.open(directory, self.clock, WATCHES, synchronous="OFF")
         self.store.write(rename_shadowing_kinds)
+        self.store.write(create_existing_volumes)
 
     def move_to_postgres(self, directory: Path) -> None:
         """Restore the released database into PostgreSQL, and use that from now on."""
@@ -64,6 +66,7 @@ class Upgraded:
         restore(released, url, directory, by="test", now=self.clock.time)
         self.store = postgres.open_store(url, directory, self.clock)
         self.store.write(rename_shadowing_kinds)
+        self.store.write(create_existing_volumes)
 
     def reconcile_everything(self) -> None:
         """Reconciles with all agents connected. Effects are recorded, but no driver applies them."""
@@ -228,7 +231,9 @@ def test_batch_work_continues_where_it_was(upgraded: Upgraded) -> None:
             "sweep.primary.fit": "Dropped",
         }
         assert job_in_lab(tx, "slow", "main").status.last_exit.cause == "timeLimit"
-        assert resources.get(tx, Ref("bundle", "store", "shop")).spec.volumes == ("assets",)
+        assert resources.get(tx, Ref("bundle", "store", "shop")).spec.volume_names == ("assets",)
+        assets = resources.get(tx, Ref("volume", "store.primary.assets", "shop")).status
+        assert (assets.state, assets.persistent, len(assets.users)) == ("New", False, 2)
         array = job_in_lab(tx, "render", "frames")
         assert [(row.task, row.attempt, row.state) for row in tasks.list_latest(tx, array.uid, limit=10)] == [
             (0, 1, "completed"),

@@ -182,8 +182,8 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
     source, migration = move_record.current_move(builder).source_node, move_record.migration_of(builder)
     excluded = {**builder.facts.excluded, source: MOVING_AWAY}
     request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
-    if request.pin is not None:
-        return f"it is pinned to {request.pin}"
+    if request.pin is not None or builder.job.spec.volumes:
+        return f"it is pinned to {request.pin or source}"
     if migration is not None:
         overrides = request.override_reservation or migration.spec.override_reservation
         request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")

@@ -22,9 +22,9 @@ HOME = Ref("bundle", "home", "default")
 PATH = f"{API}/namespaces/default/bundles/home"
 DB = a_job_entry("db", image="db:1", command=None, container={"volumes": {"/data": "data", "/log": "/var/log"}})
 NIGHTLY = a_job_entry("nightly", schedule={"cron": "0 3 * * *", "timeZone": "UTC"})
-LOST = "bundle/home: its volumes will also be deleted: data of home/primary/db; "
-LOST += "to keep them, use `rmctl stop home --now` instead"
-EMPTY = "bundle/home: will start with empty volumes: data of home/primary/db"
+LOST = "bundle/home: its volumes will be retired: data of home/primary/db; "
+LOST += "`rmctl undo bundle/home` brings the data back for 7 days"
+EMPTY = "bundle/home: will start with empty volumes: volume/home/primary/db/data"
 
 
 @pytest.fixture
@@ -159,4 +159,4 @@ def test_removing_a_bundle_volume_lists_it_and_undoing_that_warns_that_it_is_emp
     assert item["deletesVolumes"] == [{"name": "data", "replica": "home/primary", "node": "n"}]
     set_data()
     response = served.client.post(f"{API}/undo", json={"resources": [{"kind": "bundle", "name": "home", "to": 2}]})
-    assert "bundle/home: will start with empty volumes: data of home/primary" in warnings(response)
+    assert "bundle/home: will start with empty volumes: volume/home/primary/data" in warnings(response)

@@ -21,8 +21,8 @@ from tests.support.http_serving import API, TOKEN, USER, ApiServer, a_document, 
 
 ROUTE = f"{API}/batch/delete"
 TOKENS = {TOKEN: Caller("tester"), "limited": Caller("ana", "operator", frozenset({"default"}))}
-LOST = "bundle/db: its volumes will also be deleted: data of db/primary/web; "
-LOST += "to keep them, use `rmctl stop db --now` instead"
+LOST = "bundle/db: its volumes will be retired: data of db/primary/web; "
+LOST += "`rmctl undo bundle/db` brings the data back for 7 days"
 
 
 @pytest.fixture

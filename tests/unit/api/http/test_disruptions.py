@@ -10,6 +10,7 @@ import httpx
 import pytest
 
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.overlap_preview import find_crowded
@@ -132,7 +133,10 @@ def site(tmp_path: Path) -> Iterator[Site]:
 def test_a_dry_run_reports_that_a_job_with_a_volume_cannot_move(site: Site) -> None:
     site.run(a_job_entry("db", image="db:1", container={"volumes": {"/var/db": "data"}}), "a", free="b")
     site.set_status("db", data_node="a")
-    reason = "is pinned to a by its volume data; run `rmctl stop w/primary/db --now` to stop it and keep the data"
+    reason = (
+        "is pinned to a by its volume data; use --move-volumes to move it, or "
+        "run `rmctl stop w/primary/db --now` to stop it and keep the data"
+    )
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     assert site.drain("a", **FORCE)["warnings"] == ["no job in w/db will be running: pinned to a drained node"]
 
@@ -147,8 +151,10 @@ def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) ->
     status = BundleStatus(data={"primary": ReplicaData(node="a", volumes={"shared": "an-id"})})
     bundle = Ref("bundle", "w", "default")
     site.served.store.write(lambda tx: resources.replace_status(tx, resources.get(tx, bundle), status))
-    data = "own of job/w/primary/db, shared of bundle/w"
-    assert annotate("a") == [f"abandoning the volumes on node/a: {data}; their jobs will start without that data"]
+    site.served.store.write(create_existing_volumes)
+    data = "volume/w/primary/db/own, volume/w/primary/shared"
+    outcome = "the jobs that use it wait for `rmctl volume restore` or `reset` if it is persistent, or else start empty"
+    assert annotate("a") == [f"abandoning the data on node/a: {data}; {outcome}"]
     assert (annotate("a", "note"), annotate("b")) == ([], [])
 
 

@@ -121,6 +121,13 @@ DRY_RUNS = {
         )
         for prefix in ("", "/namespaces/{project}")
     },
+    **{
+        ("POST", f"{API}{prefix}/{{plural}}/{{name}}/operation"): (
+            f"{API}{prefix}/volumes/new/operation".format(project="shop"),
+            {"action": "import"},
+        )
+        for prefix in ("", "/namespaces/{project}")
+    },
     ("POST", f"{API}/batch"): (f"{API}/batch", {"documents": [WEB]}),
     ("POST", f"{API}/batch/delete"): (f"{API}/batch/delete", {"resources": [{"kind": "bundle", "name": "web"}]}),
     ("POST", f"{API}/plan"): (f"{API}/plan", {"documents": [WEB]}),

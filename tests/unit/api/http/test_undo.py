@@ -57,6 +57,7 @@ CHANGES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
         {"cron": "0 3 * * *", "wakes": ENQUEUED_KEYS},
         {"cron": "0 4 * * *", "timeZone": "UTC", "wakes": ENQUEUED_KEYS},
     ),
+    "volume": ({"movable": False}, {"movable": True}),
     "webhook": (
         {"secret": {"secret": "s", "key": "k"}, "wakes": ENQUEUED_KEYS},
         {"secret": {"secret": "s", "key": "k"}, "replaySeconds": 20, "wakes": ENQUEUED_KEYS},

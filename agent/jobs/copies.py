@@ -1,0 +1,223 @@
+"""Records the copies of volumes on this node, and decides which of them jobs may mount."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import anyio
+import structlog
+from anyio import to_thread
+
+from rmctl.agent.containers.engine import Engine
+from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.errors import CopyBusy, JobRejected
+from rmctl.agent.jobs.containers import IMAGE_VOLUME, OWNER, engine_volumes
+from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_json, replace_json, sync_directory
+from rmctl.agent.start_request import StartRequest
+from rmctl.resources.records.copies import COPY_MISSING, COPY_NOT_SEALED, COPY_OPENED, CopyRef, CopyReport, CopyState
+
+LABELS = {"project": "rmctl.project", "volume": "rmctl.volume", "id": "rmctl.copy"}
+"""These identify a copy whose record is lost."""
+
+log = structlog.get_logger()
+
+
+class Copies:
+    """A copy's record is written before its engine volume is created, and deleted after that has been removed.
+
+    The methods that change a copy raise EngineError and OSError, CopyBusy if they can be retried, and JobRejected if a
+    guard refuses.
+    """
+
+    def __init__(self, data: Path, images: ImageManager, list_instances: Callable[[], Iterable[JobInstance]]) -> None:
+        self._directory = data / "copies"
+        self._owner = str(data)
+        self._images = images
+        self._list_instances = list_instances
+        self._records: dict[str, CopyReport] = {}
+        self._volumes: dict[str, Mapping[str, str]] | None = None
+        """The labels of every engine volume; None until the engine has responded."""
+        self._writes = 0
+        self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
+        self.importing: set[str] = set()
+        """The copies whose stored `problem` applies only if this agent dies."""
+        self.version = 0
+        self.on_change: Callable[[], None] = lambda: None
+
+    def load(self) -> None:
+        # After a downgrade, stale records of version 0.2 would make that agent delete the volumes.
+        shutil.rmtree(self._directory.parent / "bundle-volumes", ignore_errors=True)
+        for path in self._directory.glob("*.json"):
+            try:
+                document = read_json(path) or {}
+                record = CopyReport(**document | {"copy": CopyRef(**document["copy"])})
+            except (OSError, KeyError, TypeError):
+                log.error("cannot read the record of a copy; treating the copy as opened", path=str(path))
+            else:
+                self._records[record.copy.name] = record
+
+    async def refresh(self) -> None:
+        """List the engine's volumes. A list that overlaps a change may be out of date, so it is repeated."""
+        while True:
+            writes = self._writes
+            volumes = await self._images.call(Engine.describe_volumes)
+            if writes == self._writes:
+                self._volumes = volumes
+                return self._changed()
+
+    def list_all(self) -> tuple[CopyReport, ...] | None:
+        """Return None until the engine has responded."""
+        if self._volumes is None:
+            return None
+        own = (name for name, labels in self._volumes.items() if labels.get(OWNER) == self._owner)
+        names = {*self._records, *(name for name in own if f".{IMAGE_VOLUME}" not in name)}
+        return tuple(filter(None, map(self.find, sorted(names))))
+
+    def find(self, name: str) -> CopyReport | None:
+        labels, record = (self._volumes or {}).get(name), self._records.get(name)
+        if record is not None:
+            problem = "" if name in self.importing else record.problem
+            return replace(record, missing=labels is None and record.state != "filling", problem=problem)
+        if labels is None:
+            return None
+        return CopyReport(CopyRef(name, **{field: labels.get(label, "") for field, label in LABELS.items()}))
+
+    def get(self, name: str) -> CopyReport:
+        """Return a copy whose engine volume exists."""
+        copy = self.find(name)
+        if copy is None or name not in (self._volumes or {}):
+            raise JobRejected(COPY_MISSING, f'the container engine has no volume "{name}"')
+        return copy
+
+    def list_users(self, name: str) -> list[JobInstance]:
+        """Return the instances that have the copy open, or are about to."""
+        alive = (instance for instance in self._list_instances() if instance.facts.alive)
+        return [instance for instance in alive if name in engine_volumes(instance.request)]
+
+    def lock(self, name: str) -> anyio.Lock:
+        """Return the lock that is held while a copy is checked and changed."""
+        return self._locks.setdefault(name, anyio.Lock(fast_acquire=True))
+
+    async def open(self, request: StartRequest, orphans: Collection[str]) -> None:
+        """Call before each start. No copy is marked as opened unless all of them can be mounted."""
+        mounts = request.container.mounts.values()
+        if not mounts:
+            return
+        await self.refresh()
+        for mount in mounts:
+            name = mount.copy.name
+            async with self.lock(name):
+                copy = self.find(name)
+                if mount.create and (copy is None or (copy.state, copy.opened) == ("filling", False)):
+                    await self.create(mount.copy)
+                    await self.update(name, state="filled")
+                self._check_mountable(mount.copy)
+            unwanted = [user.request.instance for user in self.list_users(name) if user.superseded]
+            if orphans:
+                users = await self._images.call(partial(Engine.list_volume_users, name=name))
+                unwanted += [user for user in users if user in orphans]
+            if unwanted:
+                raise CopyBusy(f'volume "{mount.copy.volume}" is still open in the replaced instance {unwanted[0]}')
+        for mount in mounts:
+            async with self.lock(mount.copy.name):
+                self._check_mountable(mount.copy)
+                await self.update(mount.copy.name, copy=mount.copy, state="current", opened=True)
+
+    def _check_mountable(self, ref: CopyRef) -> None:
+        copy = self.find(ref.name)
+        state = "missing from the container engine" if copy is None or copy.missing else copy.state
+        if state not in ("filled", "current"):
+            raise CopyBusy(f'cannot mount volume "{ref.volume}": its copy "{ref.name}" is {state}')
+
+    async def create(self, ref: CopyRef) -> None:
+        """Create a copy to be filled, unless it exists. The caller holds its lock."""
+        known = self.find(ref.name)
+        if known is not None and known.opened:
+            raise JobRejected(COPY_OPENED, f'refusing to overwrite the copy "{ref.name}", which a job has opened')
+        if known is None or known.missing:
+            await self._save(CopyReport(ref, "filling", opened=False))
+        labels = {OWNER: self._owner} | {label: getattr(ref, field) for field, label in LABELS.items()}
+        await self._images.call(partial(Engine.create_volume, name=ref.name, labels=labels))
+        self._writes += 1
+        self._volumes = {**(self._volumes or {}), ref.name: labels}
+
+    async def set_state(self, ref: CopyRef, state: CopyState) -> None:
+        """A current copy counts as opened, because it may be the only one even if no job has mounted it."""
+        async with self.lock(ref.name):
+            copy = self.get(ref.name)
+            if state == "sealed":
+                await self._check_unused(ref.name)
+            await self.update(ref.name, copy=ref, state=state, opened=copy.opened or state == "current")
+
+    def check_removable(self, name: str, only_if: str) -> None:
+        copy = self.find(name)
+        if copy is None or copy.missing:
+            return
+        if only_if == "unopened" and copy.opened:
+            raise JobRejected(COPY_OPENED, f'refusing to remove the copy "{name}" as unfinished: a job has opened it')
+        if only_if == "sealed" and copy.state != "sealed":
+            raise JobRejected(COPY_NOT_SEALED, f'refusing to remove the copy "{name}" as moved: it is {copy.state}')
+
+    async def remove(self, name: str, only_if: str) -> None:
+        async with self.lock(name):
+            self.check_removable(name, only_if)
+            await self._check_unused(name)
+            if self._volumes is not None and name in self._volumes:
+                await self._images.call(partial(Engine.remove_volume, name=name))
+            await to_thread.run_sync(self._delete, self._path(name))
+            self._writes += 1
+            self._records.pop(name, None)
+            (self._volumes or {}).pop(name, None)
+            self._changed()
+
+    async def _check_unused(self, name: str) -> None:
+        """The engine also knows about orphans and other people's containers, but not about a start in progress."""
+        if self.list_users(name):
+            raise CopyBusy("waiting for its jobs to stop")
+        if users := await self._images.call(partial(Engine.list_volume_users, name=name)):
+            raise CopyBusy(f"waiting for the container {users[0]}, which has it open, to stop")
+
+    async def update(self, name: str, /, **changes: object) -> None:
+        """Change a copy's record durably."""
+        copy = self.get(name)
+        if (changed := replace(copy, **changes)) != self._records.get(name):  # type: ignore[arg-type]
+            await self._save(changed)
+
+    def note(self, name: str, done_bytes: int = 0, *, size_bytes: int | None = None) -> None:
+        """Report a measurement, which is not worth a write."""
+        if (copy := self._records.get(name) or self.find(name)) is not None:
+            size = copy.size_bytes if size_bytes is None else size_bytes
+            self._records[name] = replace(copy, size_bytes=size, done_bytes=done_bytes)
+            self._changed()
+
+    async def _save(self, copy: CopyReport) -> None:
+        with anyio.CancelScope(shield=True):
+            await to_thread.run_sync(self._write, self._path(copy.copy.name), asdict(replace(copy, done_bytes=0)))
+        self._records[copy.copy.name] = copy
+        self._changed()
+
+    def _changed(self) -> None:
+        self.version += 1
+        self.on_change()
+
+    def _path(self, name: str) -> Path:
+        """An engine volume's name can be too long for a file name with a suffix."""
+        return self._directory / f"{name[:100]}-{hashlib.sha256(name.encode()).hexdigest()[:16]}.json"
+
+    def _write(self, path: Path, document: object) -> None:
+        self._directory.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+        sync_directory(self._directory.parent)
+        replace_json(path, document)
+
+    def _delete(self, path: Path) -> None:
+        with suppress(FileNotFoundError):
+            path.unlink()
+            sync_directory(self._directory)

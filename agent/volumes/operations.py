@@ -1,0 +1,288 @@
+"""Executes the server's commands and streams for copies."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from weakref import WeakValueDictionary
+
+import anyio
+import structlog
+from anyio.abc import TaskStatus
+
+from rmctl.agent.containers.engine import EngineError, EngineUnreachable
+from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.errors import CopyBusy, JobRejected, JoinRejected
+from rmctl.agent.jobs.streams import Stream
+from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
+from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.tasks import supervised
+from rmctl.agent.volumes import archives, restic, rsync
+from rmctl.agent.volumes.helper import Failed, Helper, Helpers
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.copies import STATES, ref_from_wire
+from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
+from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CopyRef, Snapshot
+from rmctl.resources.records.effect import INVALID_SPEC, UNSUPPORTED
+from rmctl.resources.streams import StreamError
+
+LIST_INTERVAL_SECONDS = 60.0
+INITIAL_LIST_TIMEOUT_SECONDS = 5.0
+MEASURE_INTERVAL_SECONDS = 3600.0
+RESULT_WAIT_SECONDS = 5.0
+"""How long a command waits for its operation, so that the server learns of the end without delay."""
+POLL_SECONDS = 0.1
+
+Connect = Callable[[str], AbstractAsyncContextManager[AgentCall]]
+
+log = structlog.get_logger()
+
+
+@dataclass
+class Operation:
+    """A fill or a backup. Its outcome is kept for a server that missed the response."""
+
+    effect: str
+    outcome: Outcome | None = None
+    ended: anyio.Event = field(default_factory=anyio.Event)
+
+
+class CopyOperations:
+    """Nothing here is journaled: each command can be repeated, and after a restart, the repeat starts the work over."""
+
+    def __init__(self, supervisor: Supervisor, images: ImageManager) -> None:
+        self._supervisor = supervisor
+        self._copies = supervisor.copies
+        self._helpers = Helpers(supervisor.data, supervisor.node, images, self._copies)
+        self._operations: dict[str, Operation] = {}
+        self._work: dict[anyio.CancelScope, tuple[str, anyio.Event]] = {}
+        """The copy that each running task uses, and the event that is set when the task has let go of it."""
+        self._queues: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
+
+    async def run(self, connect: Connect, task_status: TaskStatus[None]) -> None:
+        """List and measure the copies until cancelled. Signals startup once the first list arrives or times out."""
+        self._connect = connect
+        async with anyio.create_task_group() as self._tasks:
+            with anyio.move_on_after(INITIAL_LIST_TIMEOUT_SECONDS), suppress(EngineError):
+                await self._refresh()
+            task_status.started()
+            self._tasks.start_soon(supervised, self._measure_periodically)
+            while True:
+                await anyio.sleep(LIST_INTERVAL_SECONDS if self._copies.list_all() is not None else RETRY_SECONDS)
+                with suppress(EngineError):
+                    await self._refresh()
+
+    async def _refresh(self) -> None:
+        await self._copies.refresh()
+        await self._helpers.sweep()
+
+    async def _measure_periodically(self) -> None:
+        """Measure the copies that can grow. A new one skips a round: Podman gives it to the first container's user."""
+        due: dict[str, float] = {}
+        while True:
+            await anyio.sleep(LIST_INTERVAL_SECONDS / 2)
+            copies = [copy for copy in self._copies.list_all() or () if copy.opened and not copy.missing]
+            names = [c.copy.name for c in copies if c.size_bytes is None or self._copies.list_users(c.copy.name)]
+            for name in names:
+                if name in due and due[name] <= anyio.current_time():
+                    due[name] = anyio.current_time() + MEASURE_INTERVAL_SECONDS
+                    if not isinstance(outcome := await _outcome(self._measure(name)), Applied):
+                        log.warning("cannot measure a volume", volume=name, reason=outcome.detail)
+            due = {name: due.get(name, 0.0) for name in names}
+
+    async def _measure(self, name: str) -> None:
+        async with self._using(name), self._helpers.open(name) as helper:
+            self._copies.note(name, size_bytes=await helper.measure())
+
+    async def execute(self, effect: str, command: wire.CopyCommand) -> Outcome:
+        """Commands for the same copy take effect in the order of their arrival."""
+        try:
+            ref = ref_from_wire(command.copy)
+        except ValueError as error:
+            return Rejected(INVALID_SPEC, str(error))
+        async with self._queues.setdefault(ref.name, anyio.Lock(fast_acquire=True)):
+            if command.WhichOneof("action") not in ("fill", "back_up"):
+                return await _outcome(self._change(ref, command))
+            operation = self._operations.get(ref.name)
+            if operation is None or operation.effect != effect:
+                if command.HasField("fill"):
+                    await self._interrupt(ref.name)
+                operation = self._operations[ref.name] = Operation(effect)
+                work = partial(self._operate, operation, ref, command)
+                self._tasks.start_soon(partial(supervised, work, recover=partial(_fail, operation)))
+        with anyio.move_on_after(RESULT_WAIT_SECONDS):
+            await operation.ended.wait()
+        if isinstance(operation.outcome, Deferred) and self._operations.get(ref.name) is operation:
+            del self._operations[ref.name]
+        return operation.outcome or Deferred("copying the data", POLL_SECONDS)
+
+    async def _change(self, ref: CopyRef, command: wire.CopyCommand) -> None:
+        await self._refresh()
+        if command.HasField("remove") and command.remove.only_if in ("", "unopened", "sealed"):
+            self._copies.check_removable(ref.name, command.remove.only_if)
+            await self._interrupt(ref.name)
+            await self._copies.remove(ref.name, command.remove.only_if)
+            self._operations.pop(ref.name, None)
+        elif command.set.state in ("sealed", "current", "retired"):
+            await self._interrupt(ref.name)
+            await self._copies.set_state(ref, STATES[command.set.state])
+            for user in self._copies.list_users(ref.name) if command.set.state == "retired" else ():
+                await self._supervisor.supersede(user.request.instance)
+        else:
+            raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
+
+    async def _operate(self, operation: Operation, ref: CopyRef, command: wire.CopyCommand) -> None:
+        async def work() -> Snapshot | None:
+            async with self._using(ref.name):
+                await self._refresh()
+                if command.HasField("fill"):
+                    return await self._fill(operation.effect, ref, command.fill, command.repository)
+                async with self._open_repository(command.repository, ref.name) as helper:
+                    self._copies.note(ref.name, size_bytes=await helper.measure())
+                    instance = self._supervisor.find(command.back_up.dump_instance)
+                    return await restic.back_up(helper, command.back_up, instance, partial(self._copies.note, ref.name))
+
+        operation.outcome = await _outcome(_without_retries(work()))
+        self._copies.note(ref.name)
+        operation.ended.set()
+
+    async def _fill(
+        self, effect: str, ref: CopyRef, request: wire.FillCopy, repository: wire.Repository
+    ) -> Snapshot | None:
+        async with self._copies.lock(ref.name):
+            await self._copies.create(ref)
+            if request.snapshot or request.pull:
+                await self._copies.update(ref.name, state="filling")
+        snapshot, size = None, None if request.pull else 0
+        if request.snapshot:
+            async with self._open_repository(repository, ref.name, filling=True) as helper:
+                self._report_progress(helper, ref.name, "wchar")
+                snapshot = await restic.get_snapshot(helper, request.snapshot)
+                await restic.restore(helper, snapshot)
+                size = await helper.measure()
+        elif request.pull:
+            async with self._helpers.open(ref.name, writable=True, tool=RSYNC) as helper:
+                self._report_progress(helper, ref.name, "rchar" if request.final else "wchar")
+                if request.size_bytes:
+                    await helper.require_space(request.size_bytes)
+                async with self._connect(PULL_TICKET + effect) as call:
+                    await rsync.pull(helper, call, final=request.final)
+        if request.snapshot or request.final:
+            await self._copies.update(ref.name, state="filled", size_bytes=size)
+        return snapshot
+
+    async def serve(self, stream: Stream, request: wire.VolumeStream) -> None:
+        """Raises StreamError."""
+        try:
+            async with self._using("" if request.HasField("repository") else request.copy.name):
+                await self._refresh()
+                await self._serve(stream, request)
+        except JobRejected as rejection:
+            raise StreamError(500, "VolumeFailed", rejection.detail) from None
+        except (CopyBusy, EngineError, OSError) as error:
+            raise StreamError(rsync.UNAVAILABLE, "ServiceUnavailable", str(error)) from None
+
+    async def _serve(self, stream: Stream, request: wire.VolumeStream) -> None:
+        name = request.copy.name
+        match request.action:
+            case "history":
+                async with self._open_repository(request.repository) as helper:
+                    for snapshot in await restic.list_snapshots(helper):
+                        await stream.send(f"{snapshot.encode()}\n".encode())
+            case "export" if request.snapshot:
+                async with self._open_repository(request.repository) as helper:
+                    await restic.export(helper, await restic.get_snapshot(helper, request.snapshot), stream.send)
+            case "export":
+                async with self._helpers.open(name) as helper:
+                    await archives.pack(helper, stream.send, live=bool(self._copies.list_users(name)))
+            case "import":
+                await self._import(stream, name)
+            case "send" | "sendSealed":
+                if request.action == "sendSealed" and (state := self._copies.get(name).state) != "sealed":
+                    raise Failed(f'the copy "{name}" is {state}, not sealed')
+                async with self._helpers.open(name, tool=RSYNC) as helper:
+                    await rsync.send(helper, stream)
+            case other:
+                raise Failed(f'this agent does not support the request "{other}": upgrade it')
+
+    async def _import(self, stream: Stream, name: str) -> None:
+        """The problem is stored first, so that a restarted agent reports the import as failed."""
+        async with self._copies.lock(name):
+            copy = self._copies.get(name)
+            if copy.opened or copy.state != "filling" or copy.problem or name in self._copies.importing:
+                raise StreamError(409, "Conflict", f'the copy "{name}" is not waiting for an import')
+            self._copies.importing.add(name)
+        try:
+            await self._copies.update(name, problem="the import was interrupted")
+            async with self._helpers.open(name, writable=True) as helper:
+                self._report_progress(helper, name, "wchar")
+                await helper.run("import the archive", f"{archives.UNPACK}\nunpack </io/in", feed=stream.copy_input)
+                size = await helper.measure()
+            await self._copies.update(name, state="filled", problem="", size_bytes=size)
+        except Failed as failure:
+            await self._copies.update(name, problem=failure.detail)
+            raise StreamError(400, "BadRequest", failure.detail) from None
+        finally:
+            self._copies.importing.remove(name)
+            self._copies.note(name)
+
+    def _open_repository(
+        self, repository: wire.Repository, copy: str = "", *, filling: bool = False
+    ) -> AbstractAsyncContextManager[Helper]:
+        return restic.open_repository(self._helpers, repository, self._supervisor.authorize_path, copy, filling=filling)
+
+    def _report_progress(self, helper: Helper, name: str, counter: str) -> None:
+        async def report(counters: Mapping[str, int]) -> None:
+            if (copy := self._copies.find(name)) is not None:
+                self._copies.note(name, done_bytes=max(copy.done_bytes, counters.get(counter, 0)))
+
+        helper.on_progress = report
+
+    @asynccontextmanager
+    async def _using(self, name: str) -> AsyncIterator[None]:
+        """Raises Failed if a command for the copy interrupts the block."""
+        scope, released = anyio.CancelScope(), anyio.Event()
+        self._work[scope] = name, released
+        try:
+            with scope:
+                yield
+        finally:
+            del self._work[scope]
+            released.set()
+        if scope.cancelled_caught:
+            raise Failed(f'interrupted by another operation on the copy "{name}"')
+
+    async def _interrupt(self, name: str) -> None:
+        while work := [(scope, released) for scope, (copy, released) in self._work.items() if copy == name]:
+            work[0][0].cancel()
+            await work[0][1].wait()
+
+
+async def _outcome(work: Awaitable[Snapshot | None]) -> Outcome:
+    try:
+        snapshot = await work
+    except JobRejected as rejection:
+        return Rejected(rejection.code, rejection.detail)
+    except Disconnected as error:
+        return Deferred(f"lost the connection to the source node: {str(error) or 'it was closed'}", 1.0)
+    except (CopyBusy, EngineError, JoinRejected, OSError) as error:
+        return Deferred(str(error), 1.0 if isinstance(error, CopyBusy) else RETRY_SECONDS)
+    return Applied(position=None if snapshot is None else snapshot.encode())
+
+
+async def _without_retries(work: Awaitable[Snapshot | None]) -> Snapshot | None:
+    """Fail if the engine or the disk refuses, because jobs may be stopped for as long as the work is repeated."""
+    try:
+        return await work
+    except EngineError as error:
+        raise error if isinstance(error, EngineUnreachable) else Failed(str(error)) from None
+    except OSError as error:
+        raise Failed(str(error)) if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS) else error from None
+
+
+async def _fail(operation: Operation, problem: str) -> None:
+    operation.outcome = Rejected(OPERATION_FAILED, problem)
+    operation.ended.set()

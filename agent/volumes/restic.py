@@ -1,0 +1,217 @@
+"""Backs up and restores a volume with restic."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+from rmctl.agent.errors import JobRejected
+from rmctl.agent.jobs import exec as commands
+from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.volumes import archives
+from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Failed, Helper, Helpers, Write, summarize
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.records.copies import GOOD_TAG, NOT_RESTORABLE, RESTIC, Snapshot, check_repository
+from rmctl.resources.streams import Channel, Exec
+
+VARIABLES = {
+    "": {"password": "RESTIC_PASSWORD"},
+    "s3": {"accessKey": "AWS_ACCESS_KEY_ID", "secretKey": "AWS_SECRET_ACCESS_KEY"},
+    "sftp": {"sshKey": "SSH_KEY", "knownHosts": "KNOWN_HOSTS"},
+}
+"""The secret's required keys. Without S3 keys, restic would look for the node's own credentials."""
+SET_UP_SSH = r"""
+umask 077
+printf '%s\n' "$SSH_KEY" >/dev/shm/key
+printf '%s\n' "$KNOWN_HOSTS" >/dev/shm/hosts
+mkdir -p /tmp/.ssh
+printf '%s\n' 'IdentityFile /dev/shm/key' 'UserKnownHostsFile /dev/shm/hosts' 'BatchMode yes' >/tmp/.ssh/config
+"""
+PREPARE = "restic unlock 2>&1 | tee /tmp/problem >&2 || { ! grep -q password /tmp/problem && restic init; }"
+SAVE = """
+cd /data
+RESTIC_PROGRESS_FPS=0.5 restic backup "$@" 2>&1 >/io/out | tee /tmp/errors >&2 ||
+    { [[ $? = 3 ]] && ! grep -aqv -e 'no such file or directory' -e 'at least one source file' /tmp/errors; }
+"""
+"""restic exits 3 if it skips a file, which is harmless only if a job has just deleted it."""
+PERCENTAGE = re.compile(rb"^\[[\d:]+\] ([\d.]+)%", re.MULTILINE)
+SAVED = re.compile(rb"^snapshot (\w+) saved$", re.MULTILINE)
+OPEN_SECONDS = 45.0
+"""restic retries an unreachable server for many minutes."""
+RESTORE_FILES = """
+restic restore "$1" --no-lock --verify --target=/data --include=/volume $(restic restore --help | grep -ow -e --sparse)
+sync -f /data/volume
+"""
+TAR_BLOCK_BYTES = 512
+
+Note = Callable[[int], None]
+"""Receives the number of bytes that have been backed up."""
+
+
+@asynccontextmanager
+async def open_repository(
+    helpers: Helpers, repository: wire.Repository, share: Callable[[str], str], copy: str = "", *, filling: bool = False
+) -> AsyncIterator[Helper]:
+    """Yield a helper whose restic uses the repository. `share` authorizes and resolves a path on the node."""
+    try:
+        url = check_repository(repository.url)
+    except ValueError as error:
+        raise Failed(str(error)) from None
+    scheme = "" if url.startswith("/") else url.partition(":")[0]
+    variables = VARIABLES[""] | VARIABLES[scheme]
+    if missing := [key for key in variables if not repository.secrets.get(key)]:
+        raise Failed(f"the backup secret has no {' or '.join(missing)}, which {url} requires")
+    binds = [] if scheme else [f"{share(url)}:/repository:{'rw' if copy and not filling else 'ro'}"]
+    async with helpers.open(copy, writable=filling, tool=RESTIC, binds=binds, online=bool(scheme)) as helper:
+        helper.env = {variable: repository.secrets[key] for key, variable in variables.items()}
+        helper.env["RESTIC_REPOSITORY"] = url if scheme else "/repository"
+        if scheme == "sftp":
+            await helper.run("configure ssh", SET_UP_SSH)
+        try:
+            yield helper
+        except Failed as failure:
+            raise Failed(re.sub(r"(?<![\w/])/repository", lambda _: url, failure.detail)) from None
+
+
+async def back_up(helper: Helper, request: wire.BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
+    """Take a backup, with the dump command running in `instance`. A failure after that is only a warning."""
+    created = await helper.run("open the repository", PREPARE, stall_seconds=OPEN_SECONDS)
+    if request.prepare_only:  # this changes nothing, but fails if another program holds a lock
+        await helper.run("lock the repository", "restic tag --host=none --add=none", stall_seconds=OPEN_SECONDS)
+    snapshot = Snapshot("", 0, 0, "files", "") if request.prepare_only else await _save(helper, request, instance, note)
+    snapshot = replace(snapshot, is_first=bool(created))
+    try:
+        if request.keep and not request.prepare_only:
+            script = f'restic forget --tag={GOOD_TAG} --group-by=host "$@" >/dev/null'
+            await helper.run("remove old backups", script, f"--host={request.host}", *request.keep)
+        if request.maintain:
+            documents = await _list_documents(helper)
+            unfinished = [document["id"] for document in documents if _is_ours(document) and not _is_good(document)]
+            await helper.run("prune the repository", '[[ $# = 0 ]] || restic forget "$@"; restic prune -q', *unfinished)
+            await helper.run("check the repository", "restic check --quiet --read-data-subset=10%")
+    except Failed as failure:
+        return replace(snapshot, warning=failure.detail)
+    return snapshot
+
+
+async def _save(helper: Helper, request: wire.BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
+    """restic saves a snapshot even if a file or the dump fails, so it is tagged as good only afterwards."""
+    kind = "files" if not request.dump_command else "tar" if request.tar else "dump"
+    options: tuple[str, ...] = (
+        f"--host={request.host}",
+        f"--tag={kind}",
+        f"--time={datetime.now(UTC):%Y-%m-%d %H:%M:%S}",
+    )
+    dump, printed = _Dump(request, instance), bytearray()
+    size = await helper.measure("--apparent-size") if kind == "files" else 0
+
+    async def follow(data: bytes) -> None:
+        printed[:] = (printed + data)[-MAX_ERROR_BYTES:]
+        note(dump.size_bytes or int(size * max(map(float, PERCENTAGE.findall(printed)), default=0) / 100))
+
+    if kind == "files":
+        await helper.run("back up the volume", SAVE, *options, "volume", output=follow)
+    else:
+        options = (*options, "--stdin", "--stdin-filename=dump")
+        await helper.run("back up the dump", f"exec </io/in{SAVE}", *options, feed=dump.run, output=follow)
+    saved = b"".join(SAVED.findall(printed)).decode() or "(unknown)"
+    tags = f"--add={GOOD_TAG},bytes={size or dump.size_bytes}"
+    await helper.run("tag the backup", 'restic tag "$@"', tags, saved)
+    for document in await _list_documents(helper):
+        if document.get("original", "").startswith(saved):  # tagging changes the ID
+            return _snapshot(document)
+    raise Failed(f"cannot tag the backup: snapshot {saved} is not in the repository")
+
+
+class _Dump:
+    """Runs a dump command, and checks its outcome before restic sees the end of its input."""
+
+    def __init__(self, request: wire.BackUp, instance: JobInstance | None) -> None:
+        self._request, self._instance = request, instance
+        self._errors = self._head = self._tail = b""
+        self.size_bytes = 0
+
+    async def run(self, write: Write) -> None:
+        self._write, program = write, self._request.dump_command[0]
+        if self._instance is None or not self._instance.facts.alive:
+            raise Failed(f"cannot run the dump command {program}: its job is no longer running")
+        ended = await commands.run(self._instance, Exec(tuple(self._request.dump_command)), self)
+        if code := ended.code or ended.signal:
+            errors = summarize(self._instance.mask.apply(self._errors))
+            raise Failed(f"the dump command {program} exited with {code}" + (errors and f": {errors}"))
+        if not self.size_bytes:
+            raise Failed(f"the dump command {program} wrote nothing to its standard output")
+        if self._request.tar and (b"ustar" not in self._head or any(self._tail)):
+            raise Failed(f"dump.tar is set, but the output of {program} is not a complete, uncompressed tar archive")
+
+    async def receive(self) -> bytes:
+        return b""
+
+    async def send(self, data: bytes, channel: Channel) -> None:
+        if channel is Channel.ERROR:
+            self._errors = (self._errors + data)[-MAX_ERROR_BYTES:]
+            return
+        self._head += data[: TAR_BLOCK_BYTES - len(self._head)]
+        self._tail = (self._tail + data[-TAR_BLOCK_BYTES:])[-TAR_BLOCK_BYTES:]
+        self.size_bytes += len(data)
+        await self._write(data)
+
+
+async def list_snapshots(helper: Helper) -> list[Snapshot]:
+    """Return the good snapshots, oldest first."""
+    return sorted(map(_snapshot, filter(_is_good, await _list_documents(helper))), key=lambda snapshot: snapshot.at)
+
+
+async def _list_documents(helper: Helper) -> list[dict[str, Any]]:
+    listed = await helper.run("read the repository", "restic snapshots --no-lock --json", stall_seconds=OPEN_SECONDS)
+    return json.loads(listed) or []
+
+
+def _is_ours(document: dict[str, Any]) -> bool:
+    """A snapshot that someone has taken by hand is never removed."""
+    return not {"files", "tar", "dump"}.isdisjoint(document.get("tags", ()))
+
+
+def _is_good(document: dict[str, Any]) -> bool:
+    return GOOD_TAG in document.get("tags", ())
+
+
+def _snapshot(document: dict[str, Any]) -> Snapshot:
+    tags = {name: value for name, _, value in (tag.partition("=") for tag in document["tags"])}
+    at, size = datetime.fromisoformat(document["time"]).timestamp(), tags.get("bytes", "")
+    kind: Any = next((kind for kind in ("tar", "dump") if kind in tags), "files")
+    return Snapshot(document["id"], at, int(size) if size.isdecimal() else 0, kind, document.get("hostname", ""))
+
+
+async def get_snapshot(helper: Helper, wanted: str) -> Snapshot:
+    """`wanted` is `latest`, or the beginning of an ID."""
+    snapshots = await list_snapshots(helper)
+    matches = snapshots[-1:] if wanted == "latest" else [each for each in snapshots if each.id.startswith(wanted)]
+    if len(matches) != 1:
+        raise Failed(f'{len(matches) or "no"} good backups match "{wanted}"; list them with `rmctl volume history`')
+    return matches[0]
+
+
+async def restore(helper: Helper, snapshot: Snapshot) -> None:
+    """Replace whatever an interrupted attempt has left in /data/volume."""
+    if snapshot.kind == "dump":
+        raise JobRejected(NOT_RESTORABLE, f"backup {snapshot.id[:8]} is a dump; export it, and load it in the job")
+    await helper.require_space(snapshot.size_bytes)
+    unpack = f'{archives.UNPACK}\nrestic dump --no-lock "$1" /dump | unpack'
+    script = f"find /data/volume -mindepth 1 -delete\n{RESTORE_FILES if snapshot.kind == 'files' else unpack}"
+    await helper.run(f"restore backup {snapshot.id[:8]}", script, snapshot.id)
+
+
+async def export(helper: Helper, snapshot: Snapshot, output: Write) -> None:
+    """Files are restored into the helper first, because restic's own archives lose hard links and the top directory."""
+    if snapshot.kind == "files":
+        await restore(helper, snapshot)
+        await archives.pack(helper, output)
+    else:
+        script = 'restic dump --no-lock "$1" /dump >/io/out'
+        await helper.run(f"export backup {snapshot.id[:8]}", script, snapshot.id, output=output)

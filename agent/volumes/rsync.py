@@ -1,0 +1,76 @@
+"""Both ends of a move, in which the target's rsync pulls from a read-only rsync daemon on the source."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import anyio
+
+from rmctl.agent.errors import CopyBusy, root_cause
+from rmctl.agent.jobs.streams import Stream
+from rmctl.agent.volumes.helper import Failed, Helper, Write
+from rmctl.api.stream_calls import AgentCall
+from rmctl.resources import streams
+from rmctl.resources.streams import Channel, Frame, StreamError
+
+SEND = r"""
+printf '%s\n' 'log file = /dev/null' 'reverse lookup = no' '[volume]' 'path = /data/volume' 'uid = 0' 'gid = 0' \
+    'use chroot = no' 'munge symlinks = no' 'numeric ids = yes' >/tmp/rsyncd.conf
+rsync --server --daemon --config=/tmp/rsyncd.conf . >/io/out </io/in
+"""
+PULL = r"""
+rsync -aHXS --numeric-ids --delete --blocking-io --rsh="bash -c 'cat <&0 >/io/out & exec cat /io/in'" \
+    "$@" source::volume/ /data/volume/
+"""
+FILES_CHANGED = (23, 24)
+"""The exit codes for files that changed or vanished, which a later pass corrects."""
+UNAVAILABLE = 503
+
+
+async def send(helper: Helper, stream: Stream) -> None:
+    """The target decides whether the move has stalled, because either end may be idle while the other computes."""
+
+    async def report_progress(_counters: Mapping[str, int]) -> None:
+        await stream.send(b".", Channel.ERROR)
+
+    helper.may_idle, helper.on_progress = True, report_progress
+    try:
+        await helper.run("read the source", SEND, feed=stream.copy_input, output=stream.send)
+    except Failed as failure:
+        if failure.status not in FILES_CHANGED:  # the target's rsync exits with these too
+            raise
+
+
+async def pull(helper: Helper, call: AgentCall, *, final: bool) -> None:
+    """Run one pass. Only checksums reveal a write through `mmap`, or one in the same second as the previous pass.
+
+    Raises Disconnected or CopyBusy if the pass should be repeated.
+    """
+
+    async def receive(write: Write) -> None:
+        while True:
+            message = await call.read()
+            channel, data = streams.channel_of(message, streams.FROM_AGENT), message[streams.HEADER.size :]
+            if channel is Channel.OUTPUT:
+                await write(data)
+            elif channel is Channel.ERROR:
+                helper.note_progress()
+            elif channel is Channel.STATUS:
+                if isinstance(status := streams.parse_status(data), StreamError):
+                    raise (CopyBusy if status.code == UNAVAILABLE else Failed)(f"on the source node: {status.message}")
+                return
+
+    async def forward(data: bytes) -> None:
+        await call.write(Frame(Channel.INPUT, data).encode())
+
+    try:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(call.ping, streams.PING_SECONDS)
+            options = ["--checksum"] if final else []
+            await helper.run("copy the volume", PULL, *options, feed=receive, output=forward)
+            tasks.cancel_scope.cancel()
+    except ExceptionGroup as group:
+        error = root_cause(group)
+        if final or not isinstance(error, Failed) or error.status not in FILES_CHANGED:
+            raise error from None
+    await helper.run("flush the volume", "sync -f /data/volume")

@@ -1,0 +1,154 @@
+"""`POST …/volumes/NAME/operation`, and the requests that open a stream to a volume's data."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from rmctl.api.http import audit, messages, projects
+from rmctl.api.http.problems import Denied, Problem, bad_request, conflict
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
+from rmctl.api.http.roles import action_paths
+from rmctl.api.http.services import Caller
+from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volumes import copy_ref, list_users
+from rmctl.controllers.providers.volume_commands import Repository, Secrets, VolumeStream, resolve
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, command
+from rmctl.resources.errors import InvalidField
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.volume import Action, Volume
+from rmctl.resources.model import Bool, Frozen, Text, quoted
+from rmctl.resources.names import VOLUME_RULE, Ref, volume_name
+from rmctl.resources.records.copies import ENGINE_NAME, RESTIC, CopyRef
+from rmctl.resources.records.effect import Rejected
+from rmctl.resources.validation import parse
+from rmctl.store import nodes, resources
+from rmctl.store.db.transaction import Tx
+
+SnapshotId = Annotated[Text, Field(pattern=r"^(latest|[0-9a-f]{8,64})$")]
+
+
+class OperationRequest(Frozen):
+    action: Action | Literal["abort", "delete"]
+    uid: Text | None = None
+    dry_run: Bool = False
+    node: Text | None = None
+    snapshot: SnapshotId = "latest"
+    copy_id: Text | None = None
+    engine_volume: Annotated[Text, Field(pattern=f"^{ENGINE_NAME.pattern}$")] | None = None
+
+    @model_validator(mode="after")
+    def _adopts_from_a_node(self) -> OperationRequest:
+        if self.engine_volume is not None and (self.action != "adopt" or self.node is None or self.copy_id):
+            raise InvalidField("engineVolume", "requires the action adopt and a node, and excludes copyId")
+        return self
+
+
+class DataRequest(Frozen):
+    action: Literal["export", "import", "history"]
+    snapshot: SnapshotId | None = None
+    node: Text | None = None
+    live: Bool = False
+
+
+class VolumeRoutes(RouteGroup):
+    """The route behind `rmctl volume`."""
+
+    def routes(self) -> list[Route]:
+        return [Route(path, self.operate, methods=["POST"]) for path in action_paths("operation")]
+
+    async def operate(self, request: Request) -> Response:
+        ref, caller = requested_ref(request), messages.caller(request)
+        if ref.kind != "volume" or volume_name(ref.name) is None:
+            raise bad_request(f"{ref} is not a volume" + f": {VOLUME_RULE}" * (ref.kind == "volume"))
+        wanted = parse(OperationRequest, await messages.document(request), path="", by_name=False)
+        try:
+            dry_run = wanted.dry_run or write_options(request).dry_run
+            result = await self._threads.write(lambda tx: _operate(tx, ref, caller, wanted), dry_run=dry_run)
+        except volume_requests.VolumeRefused as refused:
+            raise Problem(409, "Conflict", str(refused), hint=refused.hint) from None
+        return messages.json_response(result, 202)
+
+
+def _operate(tx: Tx, ref: Ref, caller: Caller, wanted: OperationRequest) -> Document:
+    if wanted.uid is not None and wanted.uid != resources.get(tx, ref).uid:
+        raise conflict(ref, f"its UID is not {quoted(wanted.uid)}")
+    if wanted.action == "delete":
+        uid = resources.get(tx, ref).uid
+        volume_requests.delete(tx, ref, wanted.copy_id)
+        audit.record(
+            tx, ref, uid, f"deleted {f'copy {wanted.copy_id}' if wanted.copy_id else 'the data'}", by=caller.name
+        )
+        return {}
+    if wanted.action == "abort":
+        operation = volume_requests.abort(tx, ref)
+    else:
+        operation = volume_requests.begin(
+            tx, ref, wanted.action, **wanted.model_dump(exclude={"action", "uid", "dry_run"})
+        )
+    volume = _get(tx, ref)
+    copy = volume.status.find_copy(operation.copy_id)
+    is_foreign = wanted.engine_volume or (copy is not None and copy.state == "unclaimed")
+    if wanted.action == "adopt" and is_foreign and (caller.role != "admin" or caller.is_limited):
+        raise Denied("adopting data that this server does not know requires an admin without project limits")
+    audit.record(tx, ref, volume.uid, f"requested {wanted.action}", by=caller.name, operation=operation.id)
+    return operation.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+
+def _get(tx: Tx, ref: Ref) -> Volume:
+    volume = resources.get(tx, ref)
+    assert isinstance(volume, Volume)
+    return volume
+
+
+def authorize(caller: Caller, ref: Ref, wanted: DataRequest) -> None:
+    projects.check_project(caller, ref.project)
+    if caller.role != "admin" and (wanted.action == "export" or caller.role != "operator"):
+        raise Denied(f'{caller.role} "{caller.name}" may not {wanted.action} {ref}: this requires the admin role')
+
+
+def locate(tx: Tx, ref: Ref, wanted: DataRequest, secrets: Secrets | None) -> tuple[Volume, str, VolumeStream]:
+    """Return the volume, the node to open the stream to, and the request for its agent."""
+    volume = _get(tx, ref)
+    if wanted.action == "history" or (wanted.action == "export" and wanted.snapshot):
+        if volume.spec.backup is None or volume.repository is None:
+            raise conflict(ref, "it has no backups: set spec.backup", hint="rmctl explain volume.spec.backup")
+        access = resolve(Repository(volume.repository, volume.spec.backup.secret), ref.project, secrets)
+        if isinstance(access, Rejected):
+            raise conflict(ref, access.error)
+        stream = VolumeStream(wanted.action, CopyRef("", ref.project, ref.name), wanted.snapshot or "", access)
+        return volume, wanted.node or _reading_node(tx, volume), stream
+    copy, operation = volume.status.current, volume.status.operation
+    if wanted.action == "import":
+        copy = volume.status.find_copy(operation.copy_id) if operation and operation.action == "import" else None
+    elif not wanted.live and any(job.status.node for job in list_users(ref, Reader(tx, 0.0))):
+        hint = f"stop its jobs, export a backup with --from, or run {command('volume export', Name(ref), '--live')}"
+        raise conflict(ref, "it is in use, so its files may change while they are read", hint=hint)
+    if copy is None or not copy.created:
+        problem = "no import is waiting for an archive" if wanted.action == "import" else "it has no data yet"
+        raise conflict(ref, problem, hint=command("why", ref))
+    return volume, copy.node, VolumeStream(wanted.action, copy_ref(volume, copy))
+
+
+def _reading_node(tx: Tx, volume: Volume) -> str:
+    """Choose a node to read the repository. It receives the password, so prefer the volume's own node and pool."""
+    pools = {job.spec.pool for job in list_users(volume.ref, Reader(tx, 0.0))}
+    able = (
+        facts.node
+        for facts in nodes.all_facts(tx)
+        if facts.connected and RESTIC in (d.id for d in facts.inventory.drivers)
+    )
+    ranked = [
+        (node.name != volume.node, node.spec.pool not in pools, node.name)
+        for name in able
+        if (node := resources.by_name(tx, Node, name)) and node.status.phase == "running"
+    ]
+    if not ranked:
+        raise conflict(volume.ref, "no connected node has restic, which is needed to read its backups")
+    return min(ranked)[-1]

@@ -1,0 +1,78 @@
+"""Presenter for volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.volume import Copy, Operation, Volume
+from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.quantities import format_bytes
+from rmctl.resources.records.messages import abridged
+from rmctl.store.db.transaction import Tx
+
+
+class VolumePresenter(Presenter[Volume]):
+    kind = "volume"
+
+    def where(self, _tiers: Tiers, /) -> str:
+        return self.resource.node or ""
+
+    def detail(self) -> str:
+        status = self.resource.status
+        retired = sum(copy.state == "retired" for copy in status.copies)
+        users = status.users and f"used by {abridged(status.users, 2)}"
+        state = joined(_size(status.current), users or "") if self.ready.reason in ("InUse", "Unused") else ""
+        backup = f"backed up {self._ago(status.last_backup.at)}" if status.last_backup else ""
+        attempt = next((past for past in status.finished if past.action == "backup"), None)
+        backup = joined(backup, "the last backup failed" if attempt and attempt.error else "")
+        return joined(state or self.ready.message, backup, f"{retired} retired" if retired else "", separator="; ")
+
+    def facts(self) -> Iterable[Fact]:
+        volume, status, last = self.resource, self.resource.status, self.resource.status.last_backup
+        yield Fact("Node", volume.node, Ref("node", volume.node)) if volume.node else Fact("Node", "-")
+        yield Fact("Size", _size(status.current) or "-")
+        yield Fact("Lifetime", "persistent" if status.persistent else "scoped to its job or bundle")
+        yield Fact("Last backup", f"{last.id[:8]}, {self._ago(last.at)}" if last else "none of this data")
+        if volume.repository:
+            due = status.next_backup_at and f"next at {rfc3339(int(status.next_backup_at))}"
+            yield Fact("Backups", joined(volume.repository, due or ""), wide=True)
+
+    def details(self, _tx: Tx, /) -> Iterable[Section]:
+        status = self.resource.status
+        copies = [
+            (copy.id, copy.state, Link(Ref("node", copy.node), copy.node), _size(copy) or "-", _expiry(copy), copy.name)
+            for copy in status.copies
+        ]
+        header = ("ID", "STATE", "NODE", "SIZE", "KEPT UNTIL", "ENGINE VOLUME")
+        yield Section("users", "Users", tuple(Link(job_ref(job, self.resource.project)) for job in status.users))
+        yield Section("copies", "Copies", (header, *copies) if copies else (), has_header=True)
+        yield self._operations()
+
+    def explain(self, _tx: Tx, _sources: Sources, /) -> Findings:
+        return Findings([self._operations()])
+
+    def _operations(self) -> Section:
+        operations = filter(None, (self.resource.status.operation, *self.resource.status.finished))
+        rows = ((past.action, self._ago(past.started_at), past.phase, _outcome(past)) for past in operations)
+        return Section("operations", "Operations", tuple(rows))
+
+    def _ago(self, at: float) -> str:
+        return f"{format_duration(max(0, int(self.now - at)))} ago"
+
+
+def _size(copy: Copy | None) -> str:
+    return "" if copy is None or copy.size_bytes is None else format_bytes(copy.size_bytes)
+
+
+def _expiry(copy: Copy) -> str:
+    return "-" if copy.expires_at is None else rfc3339(int(copy.expires_at))
+
+
+def _outcome(operation: Operation) -> str:
+    backup = operation.backup
+    described = f"backup {backup.id[:8]} ({format_bytes(backup.size_bytes)})" if backup else ""
+    return operation.error or joined(described, operation.warning, separator="; ")

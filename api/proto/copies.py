@@ -1,0 +1,51 @@
+"""Converts a volume's copies to and from protobuf, for both ends of the agent protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import get_args
+
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.translate import MAX_PROBLEM_LENGTH
+from rmctl.resources.records.copies import ENGINE_NAME, CopyRef, CopyReport, CopyState, Mount
+
+STATES: Mapping[str, CopyState] = {state: state for state in get_args(CopyState)}
+
+
+def ref_to_wire(copy: CopyRef) -> wire.CopyRef:
+    return wire.CopyRef(**vars(copy))
+
+
+def ref_from_wire(message: wire.CopyRef) -> CopyRef:
+    """Raises ValueError with the field name."""
+    for field in ("name", "project", "volume", "id"):
+        value = getattr(message, field)
+        if (value or field == "name") and not ENGINE_NAME.fullmatch(value):
+            raise ValueError(f"copy.{field}: expected at most 255 letters, digits, `.`, `_` or `-`, got {value[:64]!r}")
+    return CopyRef(message.name, message.project, message.volume, message.id)
+
+
+def mounts_to_wire(mounts: Mapping[str, Mount]) -> dict[str, wire.Mount]:
+    return {name: wire.Mount(copy=ref_to_wire(mount.copy), create=mount.create) for name, mount in mounts.items()}
+
+
+def copies_to_wire(reports: Iterable[CopyReport]) -> wire.Copies:
+    return wire.Copies(copies=[wire.Copy(**vars(report) | {"copy": ref_to_wire(report.copy)}) for report in reports])
+
+
+def copies_from_wire(message: wire.Copies) -> tuple[CopyReport, ...]:
+    """Raises ValueError with the field name."""
+    if unknown := {copy.state for copy in message.copies} - STATES.keys():
+        raise ValueError(f"copy.state: expected one of {', '.join(STATES)}, got {min(unknown)[:64]!r}")
+    return tuple(
+        CopyReport(
+            ref_from_wire(copy.copy),
+            STATES[copy.state],
+            copy.opened,
+            copy.missing,
+            max(copy.size_bytes, 0) if copy.HasField("size_bytes") else None,
+            max(copy.done_bytes, 0),
+            copy.problem[:MAX_PROBLEM_LENGTH],
+        )
+        for copy in message.copies
+    )

@@ -1,0 +1,172 @@
+"""Requests operations on volumes, asks for consent, and follows them to their end."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+
+import typer
+
+from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.kinds import BUNDLE, VOLUME
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import Target
+from rmctl.cli.client.watching import Deadline, Topic, watch
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError
+from rmctl.cli.output.formats import emit
+from rmctl.cli.output.progress import LiveProgress, open_progress, transfer_bar
+from rmctl.cli.output.terminal import out, print_info, safe, warn
+from rmctl.cli.views.wire import Document, metadata, name, parse_timestamp, ready, status
+from rmctl.resources.durations import format_duration
+
+COMPOSE_LABEL = "compose-project"
+"""Names the bundle whose compose file created a volume that has a `name`."""
+OUTCOMES = {
+    "backup": "was backed up as {backup}",
+    "restore": "was restored from backup {backup} on {node}",
+    "verify": "can be restored from backup {backup}",
+    "import": "was imported on {node}",
+    "reset": "was reset",
+    "adopt": "is using copy {copy} on {node}",
+    "move": "was moved to {node}",
+}
+
+
+def request(session: Session, volume: Target, action: str, **fields: object) -> Document:
+    path = f"{paths.item(volume, volume.project or session.project)}/operation"
+    return session.client.send("POST", path, {"action": action, **{k: v for k, v in fields.items() if v is not None}})
+
+
+def find(session: Session, volume: Target) -> Document | None:
+    try:
+        return fetch(session, volume)
+    except ApiStatusError as error:
+        if error.code != 404:
+            raise
+        return None
+
+
+def copies_in(volume: Document | None, *states: str) -> list[Document]:
+    return [copy for copy in status(volume or {}).get("copies", ()) if not states or copy["state"] in states]
+
+
+def confirm(consequence: str, *, yes: bool) -> None:
+    """Raise CliError unless the user agrees."""
+    if yes:
+        print_info(safe(consequence))
+    elif not sys.stdin.isatty():
+        raise UsageError(safe(consequence), hint="pass --yes to confirm, because stdin is not a terminal")
+    elif not typer.confirm(f"{safe(consequence)} Continue?", err=True):
+        raise CliError("nothing was changed")
+
+
+def confirm_deletion(session: Session, targets: Sequence[Target], copy_id: str | None = None) -> None:
+    doomed = [
+        f"{target} ({copy['state']} copy on {copy['node']})"
+        for target in targets
+        if target.kind.name == VOLUME.name
+        for copy in copies_in(find(session, target))
+        if copy_id in (None, copy["id"])
+    ]
+    if doomed:
+        confirm(f"This permanently deletes the data in {', '.join(doomed)}.", yes=False)
+
+
+def owned_by(session: Session, targets: Sequence[Target]) -> list[Target]:
+    """Return the volumes that were created for the bundles among `targets`."""
+    return [
+        Target(VOLUME, name(volume), bundle.project)
+        for bundle in targets
+        if bundle.kind.name == BUNDLE.name
+        for volume in list_all(session, bundle.project)
+        if bundle.name in (name(volume).rpartition(".")[0].partition(".")[0], _labels(volume).get(COMPOSE_LABEL))
+    ]
+
+
+def list_all(session: Session, project: str = "") -> list[Document]:
+    """Return nothing if the server predates volumes."""
+    try:
+        return fetch_all(session, VOLUME, project=project).items
+    except ApiStatusError as error:
+        if error.code != 404:
+            raise
+        return []
+
+
+def _labels(volume: Document) -> Document:
+    return metadata(volume).get("labels") or {}
+
+
+def delete(session: Session, volume: Target, uid: str, *, dry_run: bool) -> ApiStatusError | None:
+    """Delete a volume with its data. Return the error if it does not exist or is in use."""
+    try:
+        request(session, volume, "delete", uid=uid or None, dryRun=dry_run or None)
+    except ApiStatusError as error:
+        if error.code not in (404, 409):
+            raise
+        return error
+    return None
+
+
+def follow(
+    session: Session, volume: Target, started: Document, until: Callable[[Document, Document], bool] | None = None
+) -> tuple[Document, Document]:
+    """Show progress until the operation ends or `until` holds. Return the volume and the operation."""
+    with open_progress() as progress, closing(_states(session, volume)) as states:
+        try:
+            for document in states:
+                known = (status(document).get("operation"), *status(document).get("finished", ()))
+                operation = next((past for past in known if past and past["id"] == started["id"]), None)
+                if operation is None:
+                    break
+                if operation.get("phase") in ("done", "failed") or (until and until(document, operation)):
+                    progress.clear(str(volume))
+                    return document, operation
+                sized = operation.get("backup") or next(iter(copies_in(document, "current")), {})
+                done, message = operation.get("doneBytes"), safe(ready(document).message)
+                has_bar = isinstance(progress, LiveProgress)
+                bar = f"  {transfer_bar(done, sized.get('sizeBytes') or 0)}" if done and has_bar else ""
+                progress.update(str(volume), message + bar, message)
+        except KeyboardInterrupt:
+            abort = session.command("volume abort", volume)
+            print_info(f"rmctl: stopped watching; the {started['action']} continues unless you run `{abort}`")
+            raise
+    raise Stalled(f"{volume} no longer lists this {started['action']}", hint=session.command("why", volume))
+
+
+def _states(session: Session, volume: Target) -> Generator[Document, None, None]:
+    topic = Topic(VOLUME, {"fieldSelector": f"metadata.name={volume.name}"}, volume.project)
+    with closing(watch(session, topic, Deadline(None))) as changes:
+        for change in changes:
+            if change.type != "SYNCED":
+                yield {} if change.type == "DELETED" else change.document
+
+
+def finish(session: Session, volume: Target, started: Document, *, warns: bool = True) -> Document:
+    """Wait for an operation, print its outcome, and return it. Raises Stalled if it failed."""
+    output_format = session.output("json", "yaml")
+    document, operation = follow(session, volume, started)
+    if operation["phase"] == "failed":
+        problem = f"the {operation['action']} of {volume} failed: {operation.get('error')}"
+        raise Stalled(problem, hint=session.command("why", volume))
+    if warns and operation.get("warning"):
+        warn(operation["warning"])
+    backup = operation.get("backup", {}).get("id", "")[:8]
+    outcome = OUTCOMES[operation["action"]].format(
+        backup=backup, node=operation.get("node"), copy=operation.get("copyId")
+    )
+    stopped, ended = (parse_timestamp(operation.get(key)) for key in ("stoppedAt", "endedAt"))
+    if stopped and ended and operation["action"] == "move" and status(document).get("users"):
+        outcome += f"; it was unavailable for {format_duration(ended - stopped)}"
+    if output_format:
+        emit(operation, output_format)
+    else:
+        out(safe(f"{volume} {outcome}"))
+    for copy in copies_in(document, "retired"):
+        if (parse_timestamp(copy["since"]) or 0) >= (parse_timestamp(operation["startedAt"]) or 0):
+            adopt = session.command("volume adopt", volume, "--copy", copy["id"])
+            until = copy.get("expiresAt", "you delete it")
+            print_info(safe(f"The previous copy stays on {copy['node']} until {until}. To go back: {adopt}"))
+    return operation

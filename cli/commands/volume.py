@@ -1,0 +1,259 @@
+"""`rmctl volume`: backs up, restores, exports, imports and adopts the data in volumes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from rmctl.cli.client import paths, volumes
+from rmctl.cli.client.copying import read_output
+from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.kinds import BUNDLE, VOLUME
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.stream import Stream, open_stream
+from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError
+from rmctl.cli.output.formats import emit
+from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, transfer_bar
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, supports_color
+from rmctl.cli.typer_app import command_group
+from rmctl.cli.views.wire import Document, name, namespace, spec, status
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.quantities import format_bytes
+from rmctl.resources.records.copies import Snapshot
+
+DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
+
+app = command_group()
+Name = Annotated[str, typer.Argument(metavar="NAME", help="the volume, such as shop/pg")]
+Yes = Annotated[bool, typer.Option("--yes", help="skip the confirmation prompt; required without a terminal")]
+To = Annotated[str | None, typer.Option(metavar="NODE", help="node for the new copy [default: one that fits its jobs]")]
+Via = Annotated[str | None, typer.Option("--node", metavar="NODE", help="node that reads the backups")]
+
+
+@app.command()
+def backup(context: typer.Context, volume: Name) -> int:
+    """Back up a volume now. Exits 8 if the backup fails."""
+    session, target = _arguments(context, volume)
+    volumes.finish(session, target, volumes.request(session, target, "backup"))
+    return 0
+
+
+@app.command()
+def history(context: typer.Context, volume: Name, node: Via = None) -> int:
+    """List a volume's good backups. Their origin changes whenever the volume starts over with other data."""
+    session, target = _arguments(context, volume)
+    snapshots = _snapshots(session, target, node)
+    if output_format := session.output("json", "yaml"):
+        items = [
+            {"id": s.id, "at": rfc3339(s.at), "sizeBytes": s.size_bytes, "kind": s.kind, "origin": s.host}
+            for s in snapshots
+        ]
+        emit({"items": items}, output_format)
+    else:
+        rows = [(s.id[:8], rfc3339(int(s.at)), format_bytes(s.size_bytes), s.kind, s.host) for s in snapshots]
+        out_lines(table_lines([("ID", "TIME", "SIZE", "KIND", "ORIGIN"), *rows]))
+    return 0
+
+
+@app.command()
+def restore(
+    context: typer.Context,
+    volume: Annotated[str, typer.Argument(metavar="NAME|bundle/NAME", help="the volume, or all volumes of a bundle")],
+    snapshot: Annotated[str, typer.Option("--from", metavar="ID", help="backup to restore")] = "latest",
+    to: To = None,
+    verify_only: Annotated[bool, typer.Option("--verify-only", help="restore into a temporary copy only")] = False,
+    yes: Yes = False,
+) -> int:
+    """Restore a backup into a new copy, and switch the volume's jobs to it. Exits 8 if the restore fails."""
+    session, target = _arguments(context, volume)
+    chosen = {
+        member: _choose_snapshot(session, member, snapshot, to)
+        for member in (_backed_up(session, volume.partition("/")[2]) if volume.startswith("bundle/") else [target])
+    }
+    if not verify_only:
+        plans = (
+            f"This restores {member} to backup {s.id[:8]} ({format_bytes(s.size_bytes)}). Writes since "
+            f"{rfc3339(int(s.at))}, {format_duration(int(session.now() - s.at))} ago, will be missing."
+            + _what_is_kept(fetch(session, member))
+            for member, s in chosen.items()
+        )
+        volumes.confirm(" ".join(plans), yes=yes)
+    for member, backup in chosen.items():
+        started = volumes.request(session, member, "verify" if verify_only else "restore", snapshot=backup.id, node=to)
+        to = volumes.finish(session, member, started, warns=member == [*chosen][-1])["node"]
+    return 0
+
+
+def _backed_up(session: Session, bundle: str) -> list[Target]:
+    fetch(session, Target(BUNDLE, bundle))
+    targets = [
+        Target(VOLUME, name(volume))
+        for volume in fetch_all(session, VOLUME).items
+        if spec(volume).get("backup") and any(job.startswith(f"{bundle}/") for job in status(volume).get("users", ()))
+    ]
+    if not targets:
+        raise UsageError(f"no volume of bundle/{bundle} has spec.backup", hint=session.command("get volumes"))
+    return targets
+
+
+def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
+    matching = [s for s in _snapshots(session, volume, node) if wanted in ("latest", s.id[: max(len(wanted), 8)])]
+    if not matching:
+        problem = f"{volume} has no good backup" + f' "{wanted}"' * (wanted != "latest")
+        raise ApiStatusError(404, "NotFound", problem, hint=session.command("volume history", volume))
+    if (snapshot := matching[-1]).kind == "dump":
+        export = session.command("volume export", volume, "--from", snapshot.id[:8])
+        load = f"{export} | {session.command('exec -i JOB -- COMMAND')}"
+        hint = f"start empty with `{session.command('volume reset', volume)}`, and then run `{load}`"
+        raise UsageError(f"backup {snapshot.id[:8]} is a dump, which only its own program can load", hint=hint)
+    return snapshot
+
+
+def _snapshots(session: Session, volume: Target, node: str | None) -> list[Snapshot]:
+    try:
+        with _open(session, volume, "history", node=node) as stream:
+            return [Snapshot.parse(line) for line in b"".join(read_output(stream)).decode().splitlines()]
+    except ApiStatusError as error:
+        if error.code < 500:
+            raise
+        raise Stalled(f"cannot list the backups of {volume}: {error.message}", hint=error.hint) from None
+
+
+def _what_is_kept(volume: Document | None) -> str:
+    proviso = ", if it turns up again" if status(volume or {}).get("state") == "Lost" else ""
+    return "".join(f" The copy on {copy['node']} is kept{proviso}." for copy in volumes.copies_in(volume, "current"))
+
+
+@app.command()
+def reset(context: typer.Context, volume: Name, to: To = None, yes: Yes = False) -> int:
+    """Switch a volume's jobs to an empty copy, and retire the current one."""
+    session, target = _arguments(context, volume)
+    volumes.confirm(f"This restarts the jobs of {target} without data.{_what_is_kept(fetch(session, target))}", yes=yes)
+    volumes.finish(session, target, volumes.request(session, target, "reset", node=to))
+    return 0
+
+
+@app.command()
+def adopt(
+    context: typer.Context,
+    volume: Annotated[str, typer.Argument(metavar="[NAME]", help="the volume", show_default=False)] = "",
+    every: Annotated[bool, typer.Option("--all", help="adopt the unclaimed volumes of all projects")] = False,
+    copy: Annotated[str | None, typer.Option(metavar="ID", help="copy to use [default: the newest]")] = None,
+    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="node that has --engine-volume")] = None,
+    engine_volume: Annotated[
+        str | None, typer.Option(metavar="VOLUME", help="existing Docker or Podman volume to use")
+    ] = None,
+    yes: Yes = False,
+) -> int:
+    """Make a retired or unclaimed copy, or an existing engine volume, the volume's current copy."""
+    session: Session = context.obj
+    session.output("json", "yaml")
+    if every == bool(volume) or (every and (copy or node)) or (copy and node) or bool(node) != bool(engine_volume):
+        raise UsageError("expected --all, NAME, NAME --copy ID, or NAME --node NODE --engine-volume VOLUME")
+    listed = fetch_all(session, VOLUME, project=ALL_PROJECTS).items if every else ()
+    unclaimed = [Target(VOLUME, name(item), namespace(item)) for item in listed if volumes.copies_in(item, "unclaimed")]
+    if every and not unclaimed:
+        print_info("no volume is unclaimed")
+    for target in unclaimed if every else [volume_target(volume)]:
+        if kept := _what_is_kept(volumes.find(session, target)):
+            volumes.confirm(f"This switches the jobs of {target} to other data.{kept}", yes=yes)
+        started = volumes.request(session, target, "adopt", copyId=copy, node=node, engineVolume=engine_volume)
+        volumes.finish(session, target, started)
+    return 0
+
+
+@app.command()
+def abort(context: typer.Context, volume: Name) -> int:
+    """Abort a volume's operation. Exits 3 if it has already switched to the new copy."""
+    session, target = _arguments(context, volume)
+    _, operation = volumes.follow(session, target, volumes.request(session, target, "abort"))
+    out(f"the {operation['action']} of {target} {'was aborted' if operation['phase'] == 'failed' else 'had finished'}")
+    return 0
+
+
+@app.command()
+def export(
+    context: typer.Context,
+    volume: Name,
+    snapshot: Annotated[str | None, typer.Option("--from", metavar="ID", help="backup to export, or latest")] = None,
+    live: Annotated[bool, typer.Option("--live", help="read the files even though jobs are using them")] = False,
+    node: Via = None,
+) -> int:
+    """Write a volume's files to stdout as a tar archive, or write one of its backups."""
+    session, target = _arguments(context, volume)
+    session.output()
+    if sys.stdout.isatty():
+        raise UsageError("refusing to write an archive to a terminal", hint="redirect the output to a file")
+    done, total = 0, sum(copy.get("sizeBytes", 0) for copy in volumes.copies_in(fetch(session, target), "current"))
+    with (
+        _open(session, target, "export", snapshot=snapshot, live=live, node=node) as stream,
+        LiveProgress() if supports_color(sys.stderr) else Progress() as progress,
+    ):
+        for data in read_output(stream):
+            sys.stdout.buffer.write(data)
+            done += len(data)
+            progress.update(str(target), transfer_bar(done, total))
+    return 0
+
+
+@app.command("import")
+def import_(context: typer.Context, volume: Name, to: To = None, yes: Yes = False) -> int:
+    """Fill a new copy from a tar archive on stdin, and switch to it. Exits 2 if the archive is invalid or cut."""
+    session, target = _arguments(context, volume)
+    if sys.stdin.isatty():
+        raise UsageError(
+            "expected a tar archive on stdin", hint=f"tar -C DIR -c . | {session.command('volume import', target)}"
+        )
+    if kept := _what_is_kept(volumes.find(session, target)):
+        volumes.confirm(f"This switches the jobs of {target} to the archive's data.{kept}", yes=yes)
+    head = os.read(sys.stdin.fileno(), 512)
+    if program := next((program for magic, program in DECOMPRESSORS.items() if head.startswith(magic)), None):
+        raise UsageError("the archive is compressed", hint=f"pipe it through {program}")
+    started = volumes.request(session, target, "import", node=to)
+    try:
+        _, operation = volumes.follow(session, target, started, _awaits_archive)
+        if operation["phase"] != "failed":
+            _send_archive(session, target, head)
+    except (CliError, KeyboardInterrupt):
+        with suppress(CliError):
+            volumes.follow(session, target, volumes.request(session, target, "abort"))
+        raise
+    volumes.finish(session, target, started)
+    return 0
+
+
+def _awaits_archive(volume: Document, operation: Document) -> bool:
+    copies = volumes.copies_in(volume, "filling")
+    return any(copy["id"] == operation.get("copyId") and copy.get("created", True) for copy in copies)
+
+
+def _send_archive(session: Session, volume: Target, head: bytes) -> None:
+    done, total = 0, os.fstat(sys.stdin.fileno()).st_size
+
+    def read(size: int) -> bytes:
+        nonlocal done
+        data = os.read(sys.stdin.fileno(), size) if done else head
+        done += len(data)
+        progress.update(str(volume), transfer_bar(done, total))
+        return data
+
+    with _open(session, volume, "import") as stream, open_progress(lines=False) as progress:
+        stream.feed(read)
+        list(read_output(stream))
+
+
+def _open(session: Session, volume: Target, action: str, **fields: object) -> Stream:
+    return open_stream(session.client, paths.item(volume, session.project), {"action": action, **fields})
+
+
+def _arguments(context: typer.Context, volume: str) -> tuple[Session, Target]:
+    session: Session = context.obj
+    session.output("json", "yaml")
+    return session, volume_target(volume)

@@ -1,0 +1,235 @@
+"""Records what users, jobs and drains ask of a volume, for its reconciler to carry out.
+
+Requests are stored in the status, because an undo of the spec must never repeat a restore or a deletion.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from rmctl.controllers.fleet.volumes import Group, Site, list_users, new_id
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources.commands import Name, command
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.volume import ABORTED, Action, Copy, Operation, Volume, VolumeStatus
+from rmctl.resources.labels import BUNDLE_LABEL
+from rmctl.resources.model import quoted, updated
+from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
+from rmctl.resources.resource import Resource
+from rmctl.store import events, nodes, queue, resources
+from rmctl.store.capacity import volumes as stored_copies
+from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import epochs
+
+REPLACING: tuple[Action, ...] = ("restore", "import", "reset", "adopt")
+
+
+class VolumeRefused(Exception):
+    """A request cannot be carried out. `message` follows the volume's name, and `hint` is a command to run."""
+
+    def __init__(self, ref: Ref, message: str, hint: str = "") -> None:
+        super().__init__(f"{ref} {message}")
+        self.ref, self.message, self.hint = ref, message, hint
+
+
+@dataclass(frozen=True)
+class EnsureVolume:
+    """Create a volume that a job names."""
+
+    ref: Ref
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        ensure(tx, self.ref)
+
+
+@dataclass(frozen=True)
+class MoveVolume:
+    """Start moving a volume for a drain, unless it is busy or has just begun to move with another one."""
+
+    ref: Ref
+
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        with suppress(VolumeRefused):
+            begin(tx, self.ref, "move", automatic=True)
+
+
+def ensure(tx: Tx, ref: Ref, status: VolumeStatus | None = None) -> None:
+    """Create an implicit volume, unless the volume exists."""
+    if not resources.contains(tx, ref):
+        labels = {BUNDLE_LABEL: ref.name.partition(".")[0]} if "." in ref.name else {}
+        resources.create(tx, ref, {"implicit": True}, labels=labels, status=status)
+
+
+def begin(
+    tx: Tx,
+    ref: Ref,
+    action: Action,
+    *,
+    node: str | None = None,
+    snapshot: str = "latest",
+    copy_id: str | None = None,
+    engine_volume: str | None = None,
+    automatic: bool = False,
+) -> Operation:
+    """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
+    if action == "import" or engine_volume is not None:
+        ensure(tx, ref, VolumeStatus(persistent=True))
+    volume, status = _get_idle(tx, ref)
+    if node is not None and not _site(tx, node).connected:
+        problem = "is not connected" if _site(tx, node).exists else "does not exist"
+        raise VolumeRefused(ref, f"cannot use node {quoted(node)}, which {problem}", "rmctl get nodes")
+    if action in ("backup", "restore", "verify") and volume.spec.backup is None:
+        raise VolumeRefused(ref, "has no backups: set spec.backup", "rmctl explain volume.spec.backup")
+    if action in ("backup", "move") and (not status.has_data or status.state in ("Lost", "Unclaimed")):
+        raise VolumeRefused(ref, f"has no data to use for a {action}: it is {status.state}", command("why", ref))
+    if action in REPLACING and status.current is not None:
+        _check_replaceable(ref, _site(tx, status.current.node))
+    now = whole_milliseconds(tx.now)
+    operation = Operation(
+        id=new_id(now, tx.new_uuid()),
+        action=action,
+        started_at=now,
+        node=node,
+        snapshot=snapshot if action in ("restore", "verify") else "",
+        automatic=automatic,
+    )
+    if action == "move":
+        return _begin_move(tx, volume, operation)
+    if action == "adopt":
+        if engine_volume is not None and node is not None:
+            copy = _engine_copy(tx, volume, node, engine_volume, now)
+            status = status.with_copy(copy)
+        else:
+            copy = _adoptable_copy(volume, copy_id)
+        operation = updated(operation, node=copy.node, copy_id=copy.id)
+    _store(tx, volume, updated(status, operation=operation))
+    return operation
+
+
+def _get(tx: Tx, ref: Ref) -> tuple[Volume, VolumeStatus]:
+    volume = resources.get(tx, ref)
+    assert isinstance(volume, Volume)
+    return volume, volume.status.in_epoch(epochs.get(tx).number)
+
+
+def _get_idle(tx: Tx, ref: Ref) -> tuple[Volume, VolumeStatus]:
+    volume, status = _get(tx, ref)
+    if volume.deleting:
+        raise VolumeRefused(ref, "is being deleted")
+    if status.operation is not None:
+        raise VolumeRefused(ref, f"is busy: its {status.operation.action} has not finished", command("why", ref))
+    return volume, status
+
+
+def _site(tx: Tx, name: str) -> Site:
+    return Site.of(name, resources.by_name(tx, Node, name), nodes.facts(tx, name), epochs.get(tx).number)
+
+
+def _check_replaceable(ref: Ref, site: Site) -> None:
+    if not (site.connected or site.abandoned):
+        hint = f"rmctl node lost {site.name}   # if it will not come back"
+        raise VolumeRefused(ref, f"may still be in use on {site.name}, which is not responding", hint)
+    if site.is_old and not site.abandoned:
+        raise VolumeRefused(ref, f"is on {site.name}, whose agent is too old to replace its data; upgrade the agent")
+
+
+def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:
+    assert volume.node is not None
+    group = Group.of(volume, Reader(tx, 0.0))
+    problem = f"it is already on {volume.node}" if operation.node == volume.node else ""
+    if problem := problem or group.move_problem(_site(tx, volume.node)):
+        raise VolumeRefused(volume.ref, f"cannot move: {problem}")
+    members = [_get_idle(tx, member.ref) for member in group.volumes_on(volume.node)]
+    operation = updated(operation, group=tuple(member.name for member, _ in members))
+    for member, status in members:
+        _store(tx, member, updated(status, operation=operation))
+    return operation
+
+
+def _engine_copy(tx: Tx, volume: Volume, node: str, name: str, now: float) -> Copy:
+    others = (other for other in stored_copies.list_on(tx, node) if other.status.find_named(node, name))
+    owner = next((other.ref for other in others), None) or stored_copies.find_owner(tx, node, name)
+    if owner is not None:
+        hint = command("describe", owner)
+        raise VolumeRefused(volume.ref, f"cannot adopt {quoted(name)}, which is already a copy of {owner}", hint)
+    return Copy(id=new_id(now, node, name), node=node, name=name, state="retired", since=now, created=False)
+
+
+def _adoptable_copy(volume: Volume, copy_id: str | None) -> Copy:
+    """Return the copy with this ID or, by default, the newest unclaimed copy, or else the last one to be retired."""
+    copies = volume.status.copies
+    unclaimed = [copy for copy in copies if copy.state == "unclaimed"]
+    retired = sorted((copy for copy in copies if copy.state == "retired"), key=lambda copy: copy.since)
+    candidates = [*(copy for copy in copies if copy.state == "current" and unclaimed), *retired, *unclaimed]
+    matches = [copy for copy in candidates if copy_id in (None, copy.id)]
+    if not matches:
+        which = "" if copy_id is None else f" {quoted(copy_id)}"
+        raise VolumeRefused(volume.ref, f"has no retired or unclaimed copy{which}", command("describe", volume.ref))
+    return matches[-1]
+
+
+def abort(tx: Tx, ref: Ref) -> Operation:
+    """Abort the operation in progress, unless it has switched to the new copy. Raises VolumeRefused or NotFound."""
+    volume, status = _get(tx, ref)
+    operation = status.operation
+    if operation is None:
+        raise VolumeRefused(ref, "has no operation in progress")
+    members = (resources.by_name(tx, Volume, name, ref.project) for name in operation.group)
+    shares = (member.status.find_operation(operation.id) for member in members if member is not None)
+    if any(share is not None and share.switched_at is not None for share in (operation, *shares)):
+        raise VolumeRefused(ref, f"has already switched to {operation.node}, so its {operation.action} must finish")
+    operation = updated(operation, error=operation.error or ABORTED)
+    _store(tx, volume, updated(status, operation=operation))
+    return operation
+
+
+def delete(tx: Tx, ref: Ref, copy_id: str | None = None) -> None:
+    """Delete a volume with all its data, or one copy that is not current. Raises VolumeRefused or NotFound."""
+    if copy_id is None and resources.get(tx, ref).deleting:
+        return
+    volume, status = _get_idle(tx, ref)
+    doomed = [copy for copy in status.copies if copy_id in (None, copy.id)]
+    if copy_id is None:
+        check_unused(tx, volume)
+    elif not doomed or doomed[0].state == "current":
+        problem = f"is using copy {quoted(copy_id)}" if doomed else f"has no copy {quoted(copy_id)}"
+        raise VolumeRefused(ref, problem, command("describe", ref))
+    for copy in doomed:
+        status = status.with_copy(copy.entering("removing", whole_milliseconds(tx.now)))
+        events.add(tx, ref, volume.uid, Event("VolumeUpdated", f"copy {copy.id} on {copy.node} was deleted by name"))
+    stored = _store(tx, volume, status)
+    if copy_id is None:
+        resources.request_deletion(tx, stored)
+
+
+def check_unused(tx: Tx, volume: Volume) -> None:
+    """Raise VolumeRefused if a job names the volume, unless that job or its owner is being deleted."""
+    for job in list_users(volume.ref, Reader(tx, 0.0)):
+        owner = resources.find(tx, job.belongs_to)
+        if not (job.deleting or owner is None or owner.deleting):
+            hint = f"{command('volume reset', Name(volume.ref))}   # to start it empty"
+            raise VolumeRefused(volume.ref, f"is in use by {job.ref}", hint)
+
+
+def reclaim(tx: Tx, ref: Ref) -> bool:
+    """Give a volume's data back to the jobs that an undo restores. Returns False if they will start empty."""
+    if resources.find(tx, ref) is None:
+        return False
+    volume, status = _get(tx, ref)
+    if (current := status.current) is not None:
+        _store(tx, volume, status.with_copy(updated(current, claim="")))
+    elif status.state != "Unclaimed" and status.operation is None:
+        try:
+            begin(tx, ref, "adopt")
+        except VolumeRefused:
+            return False
+    return True
+
+
+def _store(tx: Tx, volume: Volume, status: VolumeStatus) -> Resource[Any, Any]:
+    queue.enqueue(tx, volume.ref)
+    return resources.replace_status(tx, volume, status)

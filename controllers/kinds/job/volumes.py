@@ -1,0 +1,178 @@
+"""Pins a job to its volumes' node, stops it while one is held, and starts it on their current copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from rmctl.controllers.fleet.volume_requests import EnsureVolume
+from rmctl.controllers.kinds.job import permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, start_of
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import command
+from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.records.event import Event
+
+WATCH = Watches(
+    Volume, lambda _tx, volume: [job_ref(name, volume.project) for name in volume.status.users], ("removal",)
+)
+"""A job creates its volume again once a deletion has finished. Otherwise, the volume enqueues it."""
+
+
+class Wait(NamedTuple):
+    """What a job is waiting for, and the command that helps."""
+
+    subject: str
+    step: str = ""
+
+
+class Mounted(NamedTuple):
+    """One of the job's volumes. `name` is its name in `container.volumes`, and `volume` is None if it is missing."""
+
+    name: str
+    ref: Ref
+    volume: Volume | None
+
+
+def _list(builder: DecisionBuilder) -> Iterator[Mounted]:
+    for name, stored in builder.job.spec.volumes.items() if builder.view.volumes else ():
+        yield Mounted(name, Ref("volume", stored, builder.job.project), builder.view.volumes[stored])
+
+
+def track(builder: DecisionBuilder) -> DecisionBuilder:
+    """Create the job's missing volumes, and pin it to the node that holds their data."""
+    job, before = builder.job, builder.status.volumes
+    if not (builder.view.volumes or before):
+        return builder
+    names = {*builder.view.volumes, *(name for name in before if name.startswith(f"{job.name}."))}
+    dropped = [Ref("volume", name, job.project) for name in before if name not in names]
+    missing = (ref for name, ref, volume in _list(builder) if volume is None and name not in job.spec.used_volumes)
+    builder = builder.adding(changes=() if job.deleting else map(EnsureVolume, missing), enqueue=dropped)
+    node = next(iter(_homes(builder)), builder.status.data_node)
+    is_over = isinstance(builder.wanted_state, Running) or builder.view.evicting or not job.spec.active
+    resuming = builder.status.resuming and not is_over
+    return builder.with_status(volumes=tuple(sorted(names)), data_node=node, resuming=resuming)
+
+
+def _homes(builder: DecisionBuilder) -> dict[str, Ref]:
+    """Return the nodes that hold the job's data. Scoped data is left behind on a node that has been abandoned."""
+    return {
+        volume.node: ref
+        for name, ref, volume in _list(builder)
+        if volume is not None and volume.node is not None and volume.is_for(builder.job.claim_on(name))
+        if volume.is_persistent or not builder.view.node(volume.node).abandoned
+    }
+
+
+def _new_home(builder: DecisionBuilder) -> Volume | None:
+    """Return the co-located job's volume that this job must follow, if it has no data of its own."""
+    reachable = (
+        volume for volume in builder.view.neighbor_volumes if not builder.view.node(volume.node or "").abandoned
+    )
+    return None if builder.job.spec.keeps_data else next(reachable, None)
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Replace the desired instance, without counting a restart, if a volume is held or has another copy now."""
+    allocation = builder.wanted_allocation
+    if not (builder.view.volumes or builder.view.neighbor_volumes) or allocation is None or builder.job.deleting:
+        return builder
+    state = builder.states[allocation.instance]
+    reason = "" if isinstance(state, (*ENDED, NotStarted)) else _reason_to_stop(builder, allocation.node)
+    if not reason:
+        return builder
+    builder = permits.override(builder, "restart").adding(events=(Event("JobUpdated", f"is stopping: {reason}"),))
+    return builder.with_status(attempt=builder.status.next_attempt, resuming=bool(builder.view.volumes))
+
+
+def _reason_to_stop(builder: DecisionBuilder, node: str) -> str:
+    start = start_of(builder.view, builder.wanted)
+    mounts = None if start is None else start.request.get("mounts")
+    mounted = {mount["volume"]: mount["name"] for mount in (mounts or {}).values()}
+    for _, ref, volume in _list(builder):
+        if volume is None or (ref.name not in mounted and (mounts is not None or builder.outdated)):
+            continue
+        current = volume.status.current
+        if volume.status.hold:
+            return f"{ref} {volume.status.hold}"
+        if current is not None and (current.node != node or mounted.get(ref.name, current.name) != current.name):
+            return f"{ref} has a new copy on {current.node}"
+    moved = None if builder.outdated else _new_home(builder)
+    return f"{moved.ref} is now on {moved.node}" if moved is not None and moved.node != node else ""
+
+
+def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
+    """Return why the job must not take a node now. It does keep its capacity while a volume is held on that node."""
+    if not (builder.view.volumes or builder.view.neighbor_volumes):
+        return None
+    for name, ref, volume in _list(builder):
+        if volume is None and name in builder.job.spec.used_volumes:
+            return Wait(f"{ref}, which does not exist; apply it, or import its data", "rmctl get volumes")
+        if volume is not None and _is_unavailable(builder, volume):
+            return _wait_for(volume)
+    homes, spec = _homes(builder), builder.job.spec
+    for volume in builder.view.neighbor_volumes if spec.shares_replica else ():
+        if builder.view.node(volume.node or "").abandoned:
+            return _wait_for(volume)
+        homes.setdefault(volume.node or "", volume.ref)
+    if len(homes) > 1:
+        (_, first), (node, _), *_ = sorted(homes.items(), key=lambda home: home[0] == spec.data_node)
+        places = " and ".join(f"{ref} is on {name}" for name, ref in homes.items())
+        return Wait(f"its volumes to be on one node: {places}", command("migrate", first, "--to", node))
+    moved = _new_home(builder)
+    home = next(iter(homes), None) or (moved and moved.node)
+    bound = spec.data_node if spec.bundle_volumes or not _homes(builder) else None
+    return Wait(f"its replica to follow its data to {home}") if home and bound not in (None, home) else None
+
+
+def _wait_for(volume: Volume) -> Wait:
+    return Wait(_describe(volume), command("why", volume.ref))
+
+
+def _is_unavailable(builder: DecisionBuilder, volume: Volume) -> bool:
+    status, current = volume.status, volume.status.current
+    if status.hold:
+        return status.operation is None or current is None or status.operation.node != current.node
+    return volume.is_persistent and current is not None and builder.view.node(current.node).abandoned
+
+
+def describe_misplacement(builder: DecisionBuilder, node: str) -> str:
+    """Return why the job must give up an allocation on `node` that it has not used yet, or an empty string."""
+    if find_placement_wait(builder) is not None:
+        return "it is waiting for a volume"
+    homes, moved = _homes(builder), _new_home(builder)
+    if not homes and moved is not None and moved.node is not None:
+        homes = {moved.node: moved.ref}
+    return next((f"{ref} is on {home}" for home, ref in homes.items() if home != node), "")
+
+
+def describe_start_wait(builder: DecisionBuilder, node: str) -> str:
+    """Return what the job is waiting for before it can mount its volumes on `node`, or an empty string."""
+    for name, ref, volume in _list(builder):
+        current = None if volume is None else volume.status.current
+        if volume is None or current is None or not volume.is_for(builder.job.claim_on(name)):
+            is_busy = volume is not None and (volume.status.operation is not None or volume.deleting)
+            return _describe(volume) if volume is not None and is_busy else f"{ref} to be created"
+        if volume.status.hold or volume.status.state == "Lost" or current.sealed or current.node != node:
+            return _describe(volume)
+    return "" if builder.view.volume_rival is None else f"{builder.view.volume_rival}, which shares a volume, to stop"
+
+
+def mounts(builder: DecisionBuilder) -> Document:
+    """Return the start request's `mounts`: the current copy of each volume."""
+    copies = ((name, ref, volume.status.current) for name, ref, volume in _list(builder) if volume is not None)
+    return {
+        name: {"name": copy.name, "volume": ref.name, "id": copy.id, "create": not copy.created}
+        | ({"firstClaim": copy.first_claim} if copy.first_claim else {})
+        for name, ref, copy in copies
+        if copy is not None
+    }
+
+
+def _describe(volume: Volume) -> str:
+    ready = conditions.find(volume.status.conditions, "Ready")
+    return str(volume.ref) if ready is None else f"{volume.ref}, which {volume.status.hold or ready.message}"

@@ -1,0 +1,1 @@
+"""The volume controller, which alone decides that data may be removed."""

@@ -1,0 +1,126 @@
+"""Reconciles a volume: tracks its copies, runs its operations and backups, and removes the data that may go."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.volume import copies, operations, report
+from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.kinds.volume.view import VolumeView, observe
+from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Hooks, Watches
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.volume import VOLUME_FINALIZER, Volume, VolumeStatus
+from rmctl.resources.names import Ref
+from rmctl.resources.values import changed
+from rmctl.store import resources
+from rmctl.store.capacity import volumes
+from rmctl.store.db.transaction import Tx
+
+
+def _volumes_of_job(tx: Tx, job: Job) -> list[Ref]:
+    if job.spec.image is None and not job.status.volumes:
+        return []
+    refs = (Ref("volume", name, job.project) for name in sorted({*job.spec.volumes.values(), *job.status.volumes}))
+    return [ref for ref in refs if resources.contains(tx, ref)]
+
+
+def _use_of(job: Job) -> tuple[object, ...]:
+    return job.generation, job.deleting, job.status.phase, job.status.node, is_serving(job), job.status.volumes
+
+
+def _volumes_of_bundle(_tx: Tx, bundle: Bundle) -> list[Ref]:
+    names = (f"{bundle.name}.{role}.{name}" for role, data in bundle.status.data.items() for name in data.volumes)
+    return [Ref("volume", name, bundle.project) for name in names]
+
+
+def _volumes_on(tx: Tx, node: Node) -> list[Ref]:
+    """A node that has never connected has no copies."""
+    return volumes.list_refs_on(tx, node.name) if node.status.boot_id else []
+
+
+def _has_changed_state(before: Node, after: Node) -> bool:
+    states = {(node.status.phase, node.status.given_up) for node in (before, after)}
+    return len(states) > 1 and before.status.boot_id is not None
+
+
+class VolumeController:
+    kind = "volume"
+    watches = (
+        Watches(Job, _volumes_of_job, when=lambda before, after: _use_of(before) != _use_of(after)),
+        Watches(Bundle, _volumes_of_bundle, on=("spec", "removal")),
+        Watches(Node, _volumes_on, on=("status", "removal"), when=_has_changed_state),
+    )
+    hooks: Hooks[Volume] = Hooks(finalizers=lambda _tx, volume: (VOLUME_FINALIZER,) if volume.status.copies else ())
+
+    def observe(self, resource: Volume, reader: FleetReader) -> VolumeView:
+        return observe(resource, reader)
+
+    def decide(self, resource: Volume, view: VolumeView, facts: Facts) -> Decision:
+        now = whole_milliseconds(facts.now)
+        builder = DecisionBuilder(volume=resource, view=view, now=now, status=resource.status.in_epoch(view.epoch))
+        for step in STEPS:
+            builder = step(builder)
+        return builder.decision()
+
+
+def remove_if_empty(builder: DecisionBuilder) -> DecisionBuilder:
+    """Remove a deleted volume once its data is gone, and an implicit one once it has neither data nor users.
+
+    A copy that turns up during the deletion was not deleted by name. Its node reports it again, for a new volume.
+    """
+    volume, status = builder.volume, builder.status
+    if volume.deleting:
+        return builder if any(copy.state == "removing" for copy in status.copies) else changed(builder, finalizers=())
+    has_failed_recently = any(builder.now < (past.ended_at or 0) + 60 for past in status.finished[:1])
+    if not volume.spec.implicit or status.copies or status.operation is not None or builder.view.users:
+        return builder
+    return builder.requeue_at(builder.now + 60) if has_failed_recently else changed(builder, remove=True)
+
+
+def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
+    """Enqueue the jobs, bundles and volumes that follow the volume, and the nodes whose instances it keeps."""
+    volume, view, before, after = builder.volume, builder.view, builder.volume.status, builder.status
+    refs: list[Ref] = []
+    if _as_seen_by_jobs(before) != _as_seen_by_jobs(after):
+        refs += (job.ref for job in (*view.users, *view.neighbors))
+        refs += (job.belongs_to for job in view.users if job.spec.shares_replica)
+    if _progress(before) != _progress(after):
+        group = (name for operation in (before.operation, after.operation) if operation for name in operation.group)
+        refs += (Ref("volume", name, volume.project) for name in group if name != volume.name)
+    updated_volume = changed(volume, status=after)
+    removed = {copy.node for copy in before.copies if after.find_copy(copy.id) is None}
+    nodes = (name for name in view.sites if name in removed or volume.needs(name) != updated_volume.needs(name))
+    refs += (Ref("node", name) for name in sorted(nodes) if view.sites[name].exists)
+    return builder.adding(enqueue=refs)
+
+
+def _as_seen_by_jobs(status: VolumeStatus) -> tuple[object, ...]:
+    current, ready = status.current, next(iter(status.conditions), None)
+    copy = current and (current.id, current.created, current.sealed, current.claim)
+    message = ready.message if ready is not None and status.operation is None else ""
+    return copy, status.hold, status.state, status.persistent, status.users, message
+
+
+def _progress(status: VolumeStatus) -> tuple[object, ...]:
+    return () if status.operation is None else (status.operation.phase, status.operation.error)
+
+
+STEPS: tuple[Callable[[DecisionBuilder], DecisionBuilder], ...] = (
+    copies.follow_reports,
+    copies.follow_claim,
+    copies.follow_users,
+    operations.advance,
+    operations.restore_after_loss,
+    operations.schedule_backup,
+    report.hold_users,
+    copies.command_nodes,
+    report.report,
+    remove_if_empty,
+    enqueue_dependents,
+)

@@ -1,0 +1,191 @@
+"""Keeps a volume's list of copies in step with its nodes and its users, and decides which copies are removed."""
+
+from __future__ import annotations
+
+from rmctl.controllers.fleet.volumes import TIME_DIGITS, copy_ref, new_id, old_engine_name
+from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.providers.volume_commands import RemoveCopy, SetCopy
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.volume import Copy
+from rmctl.resources.model import updated
+from rmctl.resources.records.copies import CopyReport
+
+RETRY_SECONDS = 5.0
+
+
+def follow_reports(builder: DecisionBuilder) -> DecisionBuilder:
+    """Update the known copies from their nodes' reports, and add those that are new to this server."""
+    for copy in builder.status.copies:
+        builder = _follow_report(builder, copy)
+    for (node, name), report in builder.view.reports.items():
+        if builder.status.find_named(node, name) is None and not report.missing:
+            builder = _discover(builder, node, report)
+    return builder
+
+
+def _follow_report(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+    site, report, operation = builder.site(copy), builder.view.report_of(copy), builder.status.operation
+    if report is None:
+        if site.is_old and copy.state == "current" and any(start.state == "applied" for start in builder.view.starts):
+            return builder.with_copy(copy, created=True)
+        if copy.first_claim and site.has_reported and copy.state == "current":  # it was only assumed to exist
+            return builder.with_copy(copy, created=False, first_claim="")
+        is_absent = not site.exists or (site.has_reported and site.connected)
+        is_needed = copy.state in ("current", "removing") or (operation is not None and operation.copy_id == copy.id)
+        return builder.without_copy(copy) if is_absent and not is_needed else builder
+    size = copy.size_bytes if report.size_bytes is None else report.size_bytes
+    is_created = copy.created or copy.state == "filling" or report.state != "filling"
+    copy = updated(copy, created=is_created, size_bytes=size, first_claim="")
+    was_used = report.opened and (copy.state == "filling" or copy.remove_if == "unopened")
+    is_closed = report.state == "retired" or (report.state == "sealed" and not copy.sealed)
+    was_replaced = copy.state == "current" and is_closed
+    return _disclaim(builder, copy) if was_used or was_replaced else builder.with_copy(copy)
+
+
+def _discover(builder: DecisionBuilder, node: str, report: CopyReport) -> DecisionBuilder:
+    """An unknown copy is unclaimed, unless the current one is known to be newer. An unfinished fill is removed."""
+    name, current = report.copy.name, builder.status.current
+    is_unique = report.copy.id and builder.status.find_copy(report.copy.id) is None
+    copy_id = report.copy.id if is_unique else new_id(0, node, name)
+    copy = Copy(id=copy_id, node=node, name=name, state="retired", since=builder.now, size_bytes=report.size_bytes)
+    if report.state in ("filling", "filled") and not report.opened:
+        return discard(builder, copy)
+    is_older = current is not None and copy.id[:TIME_DIGITS] <= current.id[:TIME_DIGITS]
+    if current is not None and current.created and (is_older or report.state == "retired"):
+        return builder.with_copy(copy).noting(f"found an older copy {copy.id} on {node}, and retired it")
+    return _disclaim(builder, copy)
+
+
+def _disclaim(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+    """Leave it to an administrator to say which data is right. Its lifetime is unknown, so the volume is kept."""
+    message = f"copy {copy.id} on {copy.node} has a history that this server does not know"
+    builder = builder.with_copy(copy.entering("unclaimed", builder.now)).noting(message, warning=True)
+    return builder.with_status(persistent=builder.status.persistent or not builder.view.claim)
+
+
+def follow_claim(builder: DecisionBuilder) -> DecisionBuilder:
+    """Retire a scoped volume's data when its job or bundle lets go of it, unless an undo has asked for it back."""
+    view, status = builder.view, builder.status
+    builder = builder.with_status(persistent=status.persistent or builder.volume.is_persistent or view.is_kept)
+    current = status.current
+    if current is None or current.claim == view.claim:
+        return builder
+    if builder.status.persistent or not current.claim:
+        return builder if view.is_claim_ending else builder.with_copy(current, claim=view.claim)
+    return builder if status.operation is not None else retire(builder, current)
+
+
+def retire(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+    """Retire a copy. Only a scoped volume's copy expires, and not if it is being left behind on a lost node."""
+    expires = copy.state == "current" and not (builder.status.persistent or builder.site(copy).is_lost)
+    expires_at = builder.now + builder.view.retired_seconds if expires else None
+    until = "it is deleted" if expires_at is None else rfc3339(expires_at)
+    builder = builder.with_copy(copy.entering("retired", builder.now), expires_at=expires_at)
+    return (
+        builder.noting(f"retired copy {copy.id} on {copy.node}; it is kept until {until}") if copy.created else builder
+    )
+
+
+def discard(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+    """Remove an unfinished fill. Its node refuses if a job has opened it after all."""
+    return builder.with_copy(copy.entering("removing", builder.now), remove_if="unopened")
+
+
+def follow_users(builder: DecisionBuilder) -> DecisionBuilder:
+    """Record a new, empty copy on the node where the first user is waiting to start."""
+    status = builder.status
+    if builder.volume.deleting or status.operation is not None or status.unclaimed:
+        return builder
+    users = [job for job in builder.view.users if job.status.node is not None]
+    starting = [job.status.node or "" for job in users if job.status.phase == "starting" and not job.deleting]
+    if (current := status.current) is not None:
+        is_wanted = any(job.status.node == current.node for job in users)
+        builder = _give_up(
+            builder, current, is_wanted=is_wanted, is_wanted_elsewhere=bool(set(starting) - {current.node})
+        )
+    if builder.status.current is not None or not starting:
+        return builder
+    site = builder.view.sites[starting[0]]
+    if not site.connected or not (site.is_old or site.has_reported):
+        return builder.requeue_at(builder.now + RETRY_SECONDS)
+    return _create_on_old_agent(builder, site.name) if site.is_old else _create(builder, site.name)
+
+
+def _give_up(builder: DecisionBuilder, copy: Copy, *, is_wanted: bool, is_wanted_elsewhere: bool) -> DecisionBuilder:
+    """Let go of a copy that was never created, or of scoped data that its users have had to leave behind."""
+    site, starts = builder.site(copy), builder.view.starts
+    if not (copy.created or is_wanted):
+        is_known = site.connected and (site.has_reported or site.is_old)
+        if is_known and all(start.state == "rejected" for start in starts):
+            return builder.without_copy(copy)
+        builder = builder.requeue_at(builder.now + RETRY_SECONDS if site.exists else None)
+    is_left = site.abandoned or not (copy.created or is_wanted or site.connected)
+    return retire(builder, copy) if is_left and is_wanted_elsewhere and not builder.status.persistent else builder
+
+
+def new_copy(builder: DecisionBuilder, node: str) -> Copy:
+    """Return a copy whose ID sorts after all others, even if the clock has been set back."""
+    times = (int(copy.id[:TIME_DIGITS], 16) / 1000 + 0.002 for copy in builder.status.copies)
+    copy_id = new_id(max((builder.now, *times)), builder.volume.uid, node)
+    name = f"rmctl-{builder.volume.project}.{builder.volume.name}"[:180]
+    return Copy(id=copy_id, node=node, name=f"{name}-{copy_id}", state="filling", since=builder.now, created=False)
+
+
+def _create(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+    builder = builder.with_copy(new_copy(builder, node), state="current", claim=builder.view.claim)
+    return builder.with_status(last_backup=None, backups_since=None)
+
+
+def _create_on_old_agent(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+    """An older agent has one engine volume per name, so a retired copy is reused rather than overwritten."""
+    name, claim = old_engine_name(builder.volume.ref), builder.view.claim
+    if name is None:
+        return builder.requeue_at(builder.now + RETRY_SECONDS)
+    if (known := builder.status.find_named(node, name)) is None:
+        return builder.with_copy(new_copy(builder, node), name=name, state="current", claim=claim, first_claim=claim)
+    message = f"reusing copy {known.id}, because the agent on {node} is too old to keep it apart from a new one"
+    return builder.with_copy(known.entering("current", builder.now), claim=claim).noting(message, warning=True)
+
+
+def command_nodes(builder: DecisionBuilder) -> DecisionBuilder:
+    """Have the nodes unseal the current copy, retire the replaced ones, and remove those whose removal is decided."""
+    operation = builder.status.operation
+    for copy in builder.status.copies:
+        site = builder.site(copy)
+        if copy.state == "removing" and not site.exists:
+            builder = builder.without_copy(copy)
+        elif site.is_old and copy.sealed:
+            builder = builder.with_copy(copy, sealed=False)
+        elif site.is_old or site.is_lost or site.is_stale:
+            continue
+        elif copy.state == "removing":
+            builder = _remove(builder, copy)
+        elif copy.state == "current" and copy.sealed and not builder.status.hold:
+            builder, record = builder.send("unseal", copy, SetCopy(copy_ref(builder.volume, copy), "current"))
+            builder = builder if record is None else builder.with_copy(copy, sealed=False)
+        elif copy.state == "retired" and (operation is None or operation.copy_id != copy.id):
+            builder = _keep_retired(builder, copy)
+    return builder
+
+
+def _keep_retired(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+    report = builder.view.report_of(copy)
+    if builder.status.persistent:
+        builder = builder.with_copy(copy, expires_at=None)
+    elif copy.expires_at is not None and copy.expires_at <= builder.now:
+        expired = builder.with_copy(copy.entering("removing", builder.now))
+        return expired.noting(f"retired copy {copy.id} on {copy.node} has expired")
+    if report is not None and report.state != "retired" and not report.missing:
+        builder, _ = builder.send("retire", copy, SetCopy(copy_ref(builder.volume, copy), "retired"))
+    return builder.requeue_at(None if builder.status.persistent else copy.expires_at)
+
+
+def _remove(builder: DecisionBuilder, copy: Copy) -> DecisionBuilder:
+    step = f"remove-{copy.remove_if}" if copy.remove_if else "remove"
+    builder, record = builder.send(step, copy, RemoveCopy(copy_ref(builder.volume, copy), copy.remove_if))
+    if record is None:
+        return builder
+    if record.state == "applied":
+        return builder.without_copy(copy).noting(f"removed copy {copy.id} from {copy.node}")
+    kept = builder.with_copy(copy.entering("retired", builder.now))
+    return kept.noting(f"{copy.node} did not remove copy {copy.id}: {record.error}", warning=True)

@@ -1,0 +1,74 @@
+"""The state passed between the steps of a volume's reconcile, and the commands that they send to nodes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from rmctl.controllers.fleet.volumes import Site
+from rmctl.controllers.kinds.volume.view import VolumeView
+from rmctl.controllers.providers import volume_commands
+from rmctl.controllers.providers.agent_commands import pull_request
+from rmctl.controllers.providers.agent_driver import PULL
+from rmctl.controllers.providers.volume_commands import CopyRequest
+from rmctl.controllers.runtime.builder import Builder
+from rmctl.controllers.runtime.decision import Decision, ForgetEffects
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.volume import Copy, Volume, VolumeStatus
+from rmctl.resources.model import updated
+from rmctl.resources.records.effect import CANCELLED, PULL_REFUSED, Effect, EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
+
+
+@dataclass(frozen=True, kw_only=True)
+class DecisionBuilder(Builder[VolumeStatus]):
+    """Accumulates the results of one volume reconcile."""
+
+    volume: Volume
+    view: VolumeView
+    wanted: frozenset[str] = frozenset()
+    """The keys of the effects that the steps still need. All others are cancelled."""
+    waiting: str = ""
+    """What the operation is waiting for."""
+
+    def site(self, copy: Copy) -> Site:
+        return self.view.sites[copy.node]
+
+    def with_copy(self, copy: Copy, **fields: Any) -> DecisionBuilder:
+        return changed(self, status=self.status.with_copy(updated(copy, **fields)))
+
+    def without_copy(self, copy: Copy) -> DecisionBuilder:
+        return self.with_status(copies=tuple(other for other in self.status.copies if other.id != copy.id))
+
+    def noting(self, message: str, *, warning: bool = False) -> DecisionBuilder:
+        return self.adding(events=(Event("VolumeUpdated", message, "Warning" if warning else "Normal"),))
+
+    def send(self, step: str, copy: Copy, request: CopyRequest | Job) -> tuple[DecisionBuilder, EffectRecord | None]:
+        """Ask for a command, or for a job's image, and return the record once it has been applied or rejected.
+
+        Effects are not ordered, so the command is recorded only after all others for the copy have ended.
+        """
+        key, records = f"{copy.id}/{step}", self.view.effects
+        record = records.get(key)
+        if record is not None and (record.cancelled or record.code == CANCELLED):
+            return self, None
+        builder = changed(self, wanted=self.wanted | {key}, waiting=self.waiting or (record and record.error) or "")
+        if record is not None:
+            has_ended = record.final or record.code == PULL_REFUSED
+            return (changed(builder, waiting=self.waiting), record) if has_ended else (builder, None)
+        open_keys = [*(other.key for other in records.values() if not other.final), *(new.key for new in self.effects)]
+        if any(name.startswith(f"{copy.id}/") for name in open_keys):
+            return builder, None
+        if isinstance(request, Job):
+            return builder.adding(effects=(Effect(PULL, key, "agents", pull_request(request), copy.node),)), None
+        return builder.adding(effects=(volume_commands.effect(key, copy.node, request),)), None
+
+    def decision(self) -> Decision:
+        """Cancel the commands that are no longer wanted, and forget those that have ended, so that keys can recur."""
+        unwanted = [record for key, record in self.view.effects.items() if key not in self.wanted]
+        ended = tuple(record for record in unwanted if record.final)
+        cancel = [record.key for record in unwanted if not (record.final or record.cancelled)]
+        builder = self.adding(changes=(ForgetEffects(ended),) if ended else (), cancel=cancel)
+        has_moved_on = ended or cancel or self.status.copies != self.volume.status.copies
+        return Builder.decision(builder.requeue_at(self.now if has_moved_on else None))

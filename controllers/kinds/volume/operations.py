@@ -1,0 +1,375 @@
+"""Carries out a volume's operation: fill a new copy, stop the users, switch, and start them again.
+
+Whatever can fail is tried while the users are still running. Volumes that move together advance in step. The first
+one to switch commits them all: from then on, none of them fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, get_args
+
+from rmctl.controllers.fleet.volumes import copy_ref, new_id
+from rmctl.controllers.kinds.volume import copies
+from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.providers.volume_commands import BackUp, FillCopy, Repository, SetCopy
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase
+from rmctl.resources.model import updated
+from rmctl.resources.records.copies import Snapshot
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
+
+PHASES: tuple[OperationPhase, ...] = get_args(OperationPhase)
+MAX_FINISHED = 5
+IMPORT_TIMEOUT_SECONDS = 300.0
+"""How long an import waits for the first byte of its archive."""
+READY_TIMEOUT_SECONDS = 600.0
+"""How long a move waits for its users to become ready, before it keeps its source as a retired copy."""
+RECHECK_SECONDS = 5.0
+RESTORE_RETRY_SECONDS = 60.0
+MAINTENANCE_SECONDS = 7 * 86_400.0
+AWAITING_GROUP = "waiting for the volumes that move with it"
+
+
+def schedule_backup(builder: DecisionBuilder) -> DecisionBuilder:
+    """Start a backup when one is due. A time that was missed, or fell into another operation, is made up once."""
+    backup, status = builder.volume.spec.backup, builder.status
+    if backup is None or not status.has_data:
+        return builder.with_status(next_backup_at=None, backups_since=None)
+    upcoming = backup.schedule.next_after(builder.now)
+    due = min(upcoming, status.next_backup_at or upcoming)
+    if due <= builder.now and status.operation is None:
+        builder, due = builder if status.unclaimed else _begin(builder, "backup"), upcoming
+    builder = builder.with_status(next_backup_at=due, backups_since=status.backups_since or builder.now)
+    return builder.requeue_at(due if due > builder.now else None)
+
+
+def restore_after_loss(builder: DecisionBuilder) -> DecisionBuilder:
+    """Apply `restoreAfterSeconds`, which is safe only if the lost node has stopped the users by itself."""
+    delay, status, users = builder.volume.spec.restore_after_seconds, builder.status, builder.view.users
+    current, backup = status.current, status.last_backup
+    if delay is None or current is None or backup is None or status.operation is not None or status.unclaimed:
+        return builder
+    site = builder.site(current)
+    if not site.is_lost or not users or any(job.spec.on_disconnect != "stop" for job in users):
+        return builder
+    failures = (past.ended_at or 0 for past in status.finished if past.action == "restore" and past.error)
+    due = max((site.lost_at or 0) + delay, next(failures, 0) + RESTORE_RETRY_SECONDS)
+    return _begin(builder, "restore", backup.id) if due <= builder.now else builder.requeue_at(due)
+
+
+def _begin(builder: DecisionBuilder, action: Action, snapshot: str = "") -> DecisionBuilder:
+    operation_id = new_id(builder.now, builder.volume.uid, action)
+    operation = Operation(id=operation_id, action=action, started_at=builder.now, snapshot=snapshot, automatic=True)
+    return builder.with_status(operation=operation).requeue_at(builder.now)
+
+
+def advance(builder: DecisionBuilder) -> DecisionBuilder:
+    """Take the operation's next step. Each phase begins in a reconcile of its own, with a view that suits it."""
+    operation = builder.status.operation
+    if operation is None:
+        return builder
+    is_committed = any(share is not None and share.switched_at is not None for share in builder.view.shares)
+    if is_committed and operation.phase == "copied" and not operation.error:
+        return _switch(builder, operation)
+    if error := operation.error or _find_problem(builder, operation):
+        return _fail(builder, operation, error)
+    return STEPS[operation.phase](builder, operation)
+
+
+def _find_problem(builder: DecisionBuilder, operation: Operation) -> str:
+    view, status, current = builder.view, builder.status, builder.status.current
+    if operation.node is not None and view.sites[operation.node].is_lost:
+        return f"{operation.node} is lost"
+    if operation.phase == "starting":
+        return "an unclaimed copy has turned up" if status.unclaimed else ""
+    if failures := [share.error if share else "it was deleted" for share in view.shares if not share or share.error]:
+        return f"a volume that moves with it failed: {failures[0]}"
+    if operation.copy_id is not None and status.find_copy(operation.copy_id) is None:
+        return f"copy {operation.copy_id} is gone"
+    if operation.action in ("backup", "move") and (current is None or status.unclaimed):
+        return "the volume has no current copy, or an unclaimed one"
+    if current is None or operation.action == "verify":
+        return ""
+    site = builder.site(current)
+    if operation.action == "restore" and operation.automatic:
+        return "" if site.is_lost else f"{site.name} has returned"
+    return f"{site.name} is lost" if site.is_lost and (operation.action == "move" or not site.abandoned) else ""
+
+
+def _prepare(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    target, backup, current = builder.view.target, builder.volume.spec.backup, builder.status.current
+    if target is None:
+        return _poll(builder, AWAITING_GROUP)
+    if target.node is None:
+        return _fail(builder, operation, target.problem)
+    operation = updated(operation, node=target.node, warning=target.warning)
+    if operation.action == "backup" and current is not None:
+        is_idle = all(job.status.phase != "running" for job in builder.view.users)
+        stops = backup is not None and (backup.stop or (backup.dump is not None and is_idle))
+        operation = updated(operation, copy_id=current.id, stops_users=stops)
+    elif operation.action != "adopt":
+        copy = copies.new_copy(builder, target.node)
+        builder, operation = builder.with_copy(copy), updated(operation, copy_id=copy.id)
+    return _enter(builder, operation, "filling")
+
+
+def _fill(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Get the data into the new copy while the users are running. For `adopt`, check that the copy exists."""
+    copy = _copy_of(builder, operation)
+    ref, repository = copy_ref(builder.volume, copy), _repository(builder)
+    request: FillCopy | SetCopy
+    match operation.action:
+        case "backup":
+            return _back_up(builder, operation)
+        case "adopt" if copy.state == "current" or builder.site(copy).is_old:
+            return _enter(builder, operation, "filled")
+        case "adopt":
+            request = SetCopy(ref, "sealed")
+        case "move":
+            jobs = (*builder.view.users, *builder.view.neighbors)
+            for job in (job for job in jobs if job.spec.active and job.spec.image):
+                builder, record = builder.send(f"pull/{job.name}", copy, job)
+                if record is None or record.state != "applied":
+                    return _wait_or_fail(builder, operation, record)
+            request = _transfer(builder, copy, final=False)
+        case "restore" | "verify" if repository is None:
+            return _fail(builder, operation, "spec.backup was removed")
+        case "restore" | "verify":
+            request = FillCopy(ref, snapshot=operation.snapshot, repository=repository)
+        case _:
+            request = FillCopy(ref, final=operation.action == "reset")
+    builder, record = builder.send(f"fill/{operation.id}", copy, request)
+    if record is None or record.state == "rejected":
+        return _wait_or_fail(builder, operation, record)
+    if operation.action == "import":
+        return _await_archive(builder, operation, copy, record)
+    if operation.snapshot:
+        restored, last = _backup_of(Snapshot.parse(record.external_ref or "")), builder.status.last_backup
+        operation = updated(operation, backup=last if last is not None and last.id == restored.id else restored)
+    return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
+
+
+def _await_archive(builder: DecisionBuilder, operation: Operation, copy: Copy, fill: EffectRecord) -> DecisionBuilder:
+    report, deadline = builder.view.report_of(copy), (fill.completed_at or 0) + IMPORT_TIMEOUT_SECONDS
+    if report is not None and report.state == "filled":
+        return _enter(builder, operation, "filled")
+    if report is not None and report.problem:
+        return _fail(builder, operation, report.problem)
+    if builder.now >= deadline and not (report is not None and report.done_bytes):
+        return _fail(builder, operation, "no archive has arrived")
+    return _wait_or_fail(builder, operation, None).requeue_at(max(deadline, builder.now + RECHECK_SECONDS))
+
+
+def _await_turn(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Stop the users once all volumes of the group are filled."""
+    phases = [PHASES.index(share.phase) for share in builder.view.shares if share is not None]
+    if any(phase < PHASES.index("filled") for phase in phases):
+        return _poll(builder, AWAITING_GROUP)
+    if builder.view.disruption_wait and all(phase == PHASES.index("filled") for phase in phases):
+        return _poll(builder, builder.view.disruption_wait)
+    if (delayed := _recheck_target(builder, operation)) is not None:
+        return delayed
+    if (current := builder.status.current) is not None:
+        builder = builder.with_copy(current, sealed=True)
+    return _enter(builder, operation, "stopping", stopped_at=builder.now)
+
+
+def _seal(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Seal the current copy. Its node does that only once no instance has it open, and then lets none open it."""
+    current, reads_it = builder.status.current, operation.action in ("backup", "move")
+    if current is not None and not builder.site(current).is_lost:
+        request = SetCopy(copy_ref(builder.volume, current), "sealed")
+        builder, record = builder.send(f"seal/{operation.id}", current, request)
+        report = builder.view.report_of(current)
+        is_missing = builder.site(current).has_reported and (report is None or report.missing)
+        if record is None or (record.state == "rejected" and (reads_it or not is_missing)):
+            return _wait_or_fail(builder, operation, record)
+    return _enter(builder, operation, "copying" if reads_it else "copied")
+
+
+def _copy(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Read the sealed copy: back it up, or make a move's last pass."""
+    if operation.action == "backup":
+        return _back_up(builder, operation)
+    copy = _copy_of(builder, operation)
+    builder, record = builder.send(f"sync/{operation.id}", copy, _transfer(builder, copy, final=True))
+    if record is None or record.state == "rejected":
+        return _wait_or_fail(builder, operation, record)
+    return _enter(builder, operation, "copied")
+
+
+def _await_group(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    if any(share is not None and share.phase != "copied" for share in builder.view.shares):
+        return _poll(builder, AWAITING_GROUP)
+    return _recheck_target(builder, operation) or _switch(builder, operation)
+
+
+def _recheck_target(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder | None:
+    """A move reserves no capacity, so it goes on only while its jobs still fit."""
+    target = builder.view.target
+    if target is None or target.node is not None:
+        return None
+    if builder.view.sites[operation.node or ""].connected:
+        return _fail(builder, operation, target.problem)
+    return _poll(builder, target.problem)
+
+
+def _switch(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Make the new copy current. The old one is kept: until the users are ready after a move, and otherwise retired."""
+    new, old, is_move = _copy_of(builder, operation), builder.status.current, operation.action == "move"
+    for other in builder.status.copies:
+        if other is old and is_move:
+            builder = builder.with_copy(other.entering("moved", builder.now))
+        elif other.id != new.id and (other is old or (other.state == "unclaimed" and not is_move)):
+            builder = copies.retire(builder, other)
+    inherited: dict[str, Any] = {"claim": "" if old is None else old.claim}
+    if is_move and old is not None:
+        inherited |= {"lineage": old.lineage or old.id, "size_bytes": old.size_bytes}
+    elif new is not old:
+        builder = builder.with_status(last_backup=operation.backup, backups_since=None)
+    builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)
+    return _enter(builder, operation, "starting", switched_at=builder.now)
+
+
+def _await_users(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Finish once the new copy is unsealed. A move also removes its source, as soon as the users are ready."""
+    if _copy_of(builder, operation).sealed:
+        return builder
+    source = next((copy for copy in builder.status.copies if copy.state == "moved"), None)
+    if source is None:
+        removing = (copy for copy in builder.status.copies if copy.remove_if == "sealed")
+        return builder if any(builder.site(copy).connected for copy in removing) else _finish(builder, operation)
+    late = next((job for job in builder.view.users if not _has_settled(job, operation)), None)
+    if late is None:
+        return builder.with_copy(source.entering("removing", builder.now), remove_if="sealed")
+    deadline = (operation.switched_at or 0) + READY_TIMEOUT_SECONDS
+    if builder.now < deadline and late.status.verdict is None:
+        return changed(builder, waiting=f"waiting for {late.ref} to be ready").requeue_at(deadline)
+    return _fail(builder, operation, f"{late.ref} has not become ready on {operation.node}; both copies are kept")
+
+
+def _has_settled(job: Job, operation: Operation) -> bool:
+    if job.deleting or job.status.phase in ("dormant", "scheduled", "completed"):
+        return True
+    return is_serving(job) and job.status.node == operation.node
+
+
+def _back_up(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    """Take the backup. If the users have to stop for it, first only open and maintain the repository."""
+    policy, repository, copy = builder.volume.spec.backup, _repository(builder), _copy_of(builder, operation)
+    if policy is None or repository is None:
+        return _fail(builder, operation, "spec.backup was removed")
+    step, maintained_at = f"backup/{operation.id}/{operation.phase}", builder.status.maintained_at
+    is_due = maintained_at is not None and operation.started_at >= maintained_at + MAINTENANCE_SECONDS
+    request = BackUp(
+        copy_ref(builder.volume, copy),
+        repository,
+        host=copy.lineage or copy.id,
+        keep=() if policy.keep is None else tuple(policy.keep.flags()),
+        maintain=is_due,
+        prepare_only=operation.stops_users and operation.phase == "filling",
+    )
+    if policy.dump is not None and not operation.stops_users and f"{copy.id}/{step}" not in builder.view.effects:
+        running = (job for job in builder.view.users if job.status.phase == "running" and job.status.node == copy.node)
+        instance = next((job.status.instance_id for job in running if job.spec.job_name == policy.dump.job), None)
+        if instance is None:
+            return _fail(builder, operation, f'dump.job "{policy.dump.job}" is not running with the volume mounted')
+        request = changed(request, dump_instance=instance, dump_command=policy.dump.command, tar=policy.dump.tar)
+    builder, record = builder.send(step, copy, request)
+    if record is None or record.state == "rejected":
+        return _wait_or_fail(builder, operation, record)
+    snapshot = Snapshot.parse(record.external_ref or "")
+    is_new = snapshot.is_first and builder.status.last_backup is not None
+    warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else snapshot.warning
+    operation = updated(operation, warning=operation.warning or warning)
+    builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
+    if request.prepare_only:
+        return _enter(builder, operation, "filled")
+    backup = _backup_of(snapshot)
+    backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
+    return _finish(builder.with_status(last_backup=backup), updated(operation, backup=backup))
+
+
+def _transfer(builder: DecisionBuilder, copy: Copy, *, final: bool) -> FillCopy:
+    source = builder.status.current
+    assert source is not None
+    size = 0 if final else source.size_bytes or 0
+    ref = copy_ref(builder.volume, copy)
+    return FillCopy(ref, source_node=source.node, source=source.name, final=final, size_bytes=size)
+
+
+def _repository(builder: DecisionBuilder) -> Repository | None:
+    backup, url = builder.volume.spec.backup, builder.volume.repository
+    return None if backup is None or url is None else Repository(url, backup.secret)
+
+
+def _backup_of(snapshot: Snapshot) -> Backup:
+    return Backup(
+        id=snapshot.id, at=whole_milliseconds(snapshot.at), size_bytes=snapshot.size_bytes, kind=snapshot.kind
+    )
+
+
+def _copy_of(builder: DecisionBuilder, operation: Operation) -> Copy:
+    copy = builder.status.find_copy(operation.copy_id)
+    assert copy is not None
+    return copy
+
+
+def _enter(builder: DecisionBuilder, operation: Operation, phase: OperationPhase, **fields: Any) -> DecisionBuilder:
+    return builder.with_status(operation=updated(operation, phase=phase, done_bytes=0, **fields)).requeue_at(
+        builder.now
+    )
+
+
+def _poll(builder: DecisionBuilder, waiting: str) -> DecisionBuilder:
+    return changed(builder, waiting=waiting).requeue_at(builder.now + RECHECK_SECONDS)
+
+
+def _wait_or_fail(builder: DecisionBuilder, operation: Operation, rejected: EffectRecord | None) -> DecisionBuilder:
+    if rejected is not None:
+        return _fail(builder, operation, rejected.error or "its node rejected the command")
+    report = builder.view.report_of(_copy_of(builder, operation))
+    done_bytes = report.done_bytes if report is not None and report.done_bytes else operation.done_bytes
+    return builder.with_status(operation=updated(operation, done_bytes=done_bytes))
+
+
+def _fail(builder: DecisionBuilder, operation: Operation, error: str) -> DecisionBuilder:
+    """End the operation. A restored server first hears from its nodes, on which the operation may have finished."""
+    operation, current = updated(operation, error=error), builder.status.current
+    sites = (builder.view.sites[name] for name in (operation.node, current and current.node) if name)
+    if stale := [site.name for site in sites if site.is_stale and not site.is_lost]:
+        return changed(builder.with_status(operation=operation), waiting=f"waiting for {stale[0]} to connect")
+    is_running = any("/backup/" in key and not record.final for key, record in builder.view.effects.items())
+    if is_running and current is not None:
+        builder = builder.with_copy(current, sealed=True)  # unsealing a copy cancels its backup
+    return _finish(builder, operation)
+
+
+def _finish(builder: DecisionBuilder, operation: Operation) -> DecisionBuilder:
+    for copy in builder.status.copies:
+        if copy.state == "filling":
+            builder = copies.discard(builder, copy)
+        elif copy.state == "moved":
+            builder = copies.retire(builder, copy)
+    operation = updated(operation, phase="failed" if operation.error else "done", ended_at=builder.now)
+    problem = operation.error or operation.warning
+    outcome = f"{operation.action} {'failed' if operation.error else 'succeeded'}" + (problem and f": {problem}")
+    builder = builder.adding(events=(Event("VolumeUpdated", outcome, "Warning" if problem else "Normal"),))
+    finished = (operation, *builder.status.finished)[:MAX_FINISHED]
+    return builder.with_status(operation=None, finished=finished).requeue_at(builder.now)
+
+
+STEPS: Mapping[OperationPhase, Callable[[DecisionBuilder, Operation], DecisionBuilder]] = {
+    "pending": _prepare,
+    "filling": _fill,
+    "filled": _await_turn,
+    "stopping": _seal,
+    "copying": _copy,
+    "copied": _await_group,
+    "starting": _await_users,
+}

@@ -1,0 +1,149 @@
+"""Sets a volume's state and conditions, and whether its users may run."""
+
+from __future__ import annotations
+
+from rmctl.controllers.fleet.volumes import old_engine_name
+from rmctl.controllers.kinds.volume.decision import DecisionBuilder
+from rmctl.controllers.messages import counted, node_lost_command
+from rmctl.resources import deletion
+from rmctl.resources.backups import OVERDUE
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.volume import Copy, Operation
+from rmctl.resources.names import job_display_name
+
+HOLDING_PHASES = ("stopping", "copying", "copied")
+NOTICE_SECONDS = 86_400.0
+"""How long the loss caused by an automatic restore is reported."""
+ACTIVITIES = {
+    "backup": "is being backed up",
+    "restore": "is being restored",
+    "verify": "is having a backup verified",
+    "import": "is being imported",
+    "reset": "is being reset",
+    "adopt": "is adopting a copy",
+    "move": "is moving",
+}
+
+
+def hold_users(builder: DecisionBuilder) -> DecisionBuilder:
+    operation = builder.status.operation
+    if operation is not None and operation.phase in HOLDING_PHASES:
+        return builder.with_status(hold=_activity(operation))
+    return builder.with_status(hold=_unclaimed(builder) if builder.status.unclaimed else "")
+
+
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    status, operation = builder.status, builder.status.operation
+    users = tuple(job_display_name(job.name) for job in builder.view.users)
+    state, message = _state(builder)
+    is_ready = state not in ("Lost", "Unclaimed")
+    if operation is not None:
+        state = state if operation.action in ("backup", "verify") or operation.switched_at else "Filling"
+        message = _activity(operation) + (builder.waiting and f": {builder.waiting}")
+    ready = condition("Ready", is_ready, state, message)
+    if builder.volume.deleting and status.copies:
+        ready = condition("Ready", False, "Deleting", deletion.progress(_removal(builder, status.copies[0])))
+    builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, (_stalled(builder),))))
+    return _report_loss(_report_backups(builder))
+
+
+def _state(builder: DecisionBuilder) -> tuple[str, str]:
+    status, current = builder.status, builder.status.current
+    if status.unclaimed:
+        return "Unclaimed", _unclaimed(builder)
+    if current is not None and (loss := _loss(builder, current)):
+        return "Lost", loss
+    if current is None or not current.created:
+        retired = sum(copy.state == "retired" for copy in status.copies)
+        adopt = f"; {quoted('volume adopt', Name(builder.volume.ref))} brings back its retired data" if retired else ""
+        return "New", f"will start empty{adopt}" if current is None else f"is being created on {current.node}"
+    if users := builder.view.users:
+        return "InUse", f"is on {current.node}, for {counted(len(users), 'job')}"
+    return "Unused", f"is on {current.node}, and no job names it"
+
+
+def _loss(builder: DecisionBuilder, copy: Copy) -> str:
+    site, report = builder.site(copy), builder.view.report_of(copy)
+    is_missing = copy.created and site.has_reported and (report is None or report.missing)
+    if site.is_old and not site.is_lost and copy.name != old_engine_name(builder.volume.ref):
+        return f"is on {site.name}, whose agent is too old to mount it; upgrade the agent"
+    if not (site.is_lost or is_missing):
+        return ""
+    remedy = _remedy(builder)
+    if not site.is_lost:
+        return f"is missing from the container engine on {site.name}: run {remedy}"
+    if not site.exists:
+        return f"was on {site.name}, which no longer exists: run {remedy}"
+    first = "" if site.abandoned else f"{node_lost_command(site.name)}, then "
+    return f"is on {site.name}, which is lost: wait for it to return, or run {first}{remedy}"
+
+
+def _remedy(builder: DecisionBuilder) -> str:
+    backup, ref = builder.status.last_backup, Name(builder.volume.ref)
+    reset = f"{quoted('volume reset', ref)} to start empty"
+    if builder.volume.spec.backup is None:
+        return reset
+    since = "" if backup is None else f" of {rfc3339(int(backup.at))}"
+    if backup is not None and backup.kind == "dump":
+        return f"{reset}, and load the dump{since} that {quoted('volume export', ref, '--from', backup.id[:8])} prints"
+    return f"{quoted('volume restore', ref)} for the backup{since}, or {reset}"
+
+
+def _unclaimed(builder: DecisionBuilder) -> str:
+    copy, ref = builder.status.unclaimed[-1], builder.volume.ref
+    adopt = quoted("volume adopt", Name(ref))
+    return f"has a copy on {copy.node} that this server does not know: run {adopt} to use it"
+
+
+def _activity(operation: Operation) -> str:
+    place = "" if operation.node is None else f" {'to' if operation.action == 'move' else 'on'} {operation.node}"
+    return ACTIVITIES[operation.action] + place
+
+
+def _removal(builder: DecisionBuilder, copy: Copy) -> str:
+    site = builder.site(copy)
+    if site.is_old:
+        return f"the agent on {copy.node} is too old to remove its copy; upgrade it"
+    if not site.connected:
+        return f"waiting for {copy.node} to return, or to be deleted"
+    return builder.waiting or f"removing its copy from {copy.node}"
+
+
+def _stalled(builder: DecisionBuilder) -> Condition | None:
+    """Report a move whose users did not come up, until they do."""
+    last = next((past for past in builder.status.finished if past.switched_at is not None), None)
+    is_down = any(job.spec.active and job.status.phase not in ("running", "completed") for job in builder.view.users)
+    if last is None or last.action != "move" or not last.error or not is_down:
+        return None
+    adopt = quoted("volume adopt", Name(builder.volume.ref))
+    return condition("Stalled", True, "NotReady", f"its move failed: {last.error}. Run {adopt} to go back")
+
+
+def _report_backups(builder: DecisionBuilder) -> DecisionBuilder:
+    policy, status = builder.volume.spec.backup, builder.status
+    if policy is None or status.backups_since is None:
+        return builder
+    last, limit = status.last_backup, policy.max_age_hours * 3600
+    due = max(status.backups_since, 0 if last is None else last.at) + limit
+    message = "has no backup yet" if last is None else f"was last backed up at {rfc3339(int(last.at))}"
+    if is_overdue := builder.now >= due:
+        attempt = next((past for past in status.finished if past.action == "backup"), None)
+        cause = f"; the last attempt failed: {attempt.error}" if attempt is not None and attempt.error else ""
+        message += f", and should have one every {format_duration(limit)}{cause}"
+    overdue = condition(OVERDUE, is_overdue, OVERDUE if is_overdue else "NotYet", message)
+    return builder.with_status(conditions=(*status.conditions, overdue)).requeue_at(None if is_overdue else due)
+
+
+def _report_loss(builder: DecisionBuilder) -> DecisionBuilder:
+    for past in builder.status.finished:
+        until = (past.switched_at or 0) + NOTICE_SECONDS
+        if past.automatic and past.action == "restore" and past.backup is not None and builder.now < until:
+            message = (
+                f"was restored automatically on {past.node}; writes since {rfc3339(int(past.backup.at))} are missing"
+            )
+            lost = condition("WritesLost", True, "Restored", message)
+            return builder.with_status(conditions=(*builder.status.conditions, lost)).requeue_at(until)
+    return builder

@@ -1,0 +1,106 @@
+"""Chooses the node for an operation: one that has the necessary programs, and fits the jobs that will follow."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volume_requests import REPLACING
+from rmctl.controllers.fleet.volumes import Group, Site
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
+from rmctl.placement import CONTAINER, Placed, plan
+from rmctl.placement.explain.trace import describe_plan
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.volume import Operation, Volume
+from rmctl.resources.model import updated
+from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+
+PROGRAMS = {"backup": RESTIC, "restore": RESTIC, "verify": RESTIC, "move": RSYNC}
+
+
+class Target(NamedTuple):
+    """A node, or why there is none."""
+
+    node: str | None
+    problem: str = ""
+    warning: str = ""
+    """Why the jobs will still not start once the volume is on the node."""
+
+
+def choose_target(
+    volume: Volume, operation: Operation, shares: Sequence[Operation | None], reader: FleetReader
+) -> Target | None:
+    """Return None if the choice is left to the first volume of a move's group, which has not made it yet."""
+    if operation.phase == "pending" and operation.group[:1] not in ((), (volume.name,)):
+        return Target(shares[0].node) if shares[0] is not None and shares[0].phase != "pending" else None
+    group = Group.of(volume, reader)
+    target = Target(operation.node) if operation.action == "adopt" else _choose(volume, operation, group, reader)
+    others = (other for other in group.volumes if other.name != volume.name and operation.action in REPLACING)
+    for other in (other for other in others if other.node not in (None, target.node)):
+        if not Site.read(other.node or "", reader).is_lost:
+            move = quoted("migrate", volume.ref, "--to", other.node or "")
+            remedy = f"adopt its copy on {target.node}, or run {move}"
+            return target._replace(warning=f"its jobs also need {other.ref}, which is on {other.node}: {remedy}")
+        if other.is_persistent:
+            remedy = quoted("volume restore" if other.spec.backup else "volume reset", Name(other.ref))
+            return target._replace(warning=f"its jobs also need {other.ref}, which is lost: run {remedy}")
+    return target
+
+
+def _choose(volume: Volume, operation: Operation, group: Group, reader: FleetReader) -> Target:
+    node = operation.node
+    homes = [other for other in (volume, *group.volumes) if other.node and Site.read(other.node, reader).connected]
+    staying = [other for other in homes if other.name not in (volume.name, *operation.group)]
+    if operation.action == "backup":
+        node = volume.node
+    elif node is None:
+        node = next((other.node for other in (staying if operation.action == "move" else (*staying, *homes))), None)
+    elif staying and operation.action != "verify" and all(other.node != node for other in staying):
+        return Target(None, f"its users also need {staying[0].ref}, which is on {staying[0].node}")
+    if node is not None and (problem := _unsuitable(node, volume, operation, reader)):
+        return Target(None, f"{node} {problem}")
+    jobs = [job for job in group.jobs if job.spec.volumes]
+    if node is not None and (not jobs or node == volume.node or operation.action in ("backup", "verify")):
+        return Target(node)
+    candidates = [other.name for other in reader.nodes(None) if not (other.status.no_schedule or other.is_spare)]
+    excluded = {name: problem for name in candidates if (problem := _unsuitable(name, volume, operation, reader))}
+    if jobs and operation.action != "verify":
+        return _place(jobs[0], group, node, excluded, reader)
+    reason = next((f"{name} {problem}" for name, problem in excluded.items()), "none is schedulable")
+    return next((Target(name) for name in candidates if name not in excluded), Target(None, f"no node fits: {reason}"))
+
+
+def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetReader) -> str:
+    site, program = Site.read(node, reader), PROGRAMS.get(operation.action, VOLUMES_DRIVER)
+    if operation.action == "move" and node == volume.node:
+        return "already holds the volume"
+    if site.is_lost or not (site.connected or operation.action == "backup"):
+        return "is not connected"
+    if site.is_old:
+        return "has an agent that is too old to manage volumes"
+    if site.connected and CONTAINER not in site.drivers:
+        return "has no container engine"
+    return "" if program in site.drivers else f"does not have {program} installed"
+
+
+def _place(job: Job, group: Group, node: str | None, excluded: dict[str, str], reader: FleetReader) -> Target:
+    """Place the group as if none of its jobs had a node or data. No instance is launched for it."""
+    pool = reader.by_name(Pool, job.spec.pool)
+    if pool is None:
+        return Target(None, f"pool {job.spec.pool} does not exist")
+    others = (other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid)
+    names = tuple(other.spec.job_name for other in group.jobs if other.owner == job.owner and other is not job)
+    spec = updated(job.spec, data_node=None, co_locate_with=names)
+    allocations = [allocation.id for member in group.jobs for allocation in reader.allocations(uid=member.uid)]
+    with reader.fleet().without(allocations) as fleet:
+        siblings = list(map(SiblingSpec.of, others))
+        request = request_for(
+            job.ref, spec, siblings, fleet, ever_ran=True, excluded=excluded, now=reader.now, pin=node
+        )
+        result = plan(request, fleet, policy_of(pool.spec, reader.scheduling(), archived=pool.deleting))
+    if isinstance(result.outcome, Placed):
+        return Target(result.outcome.node)
+    return Target(None, f"no existing node fits {job.ref}: {describe_plan(result)}")

@@ -1,0 +1,124 @@
+"""The state that a volume reconcile reads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes import Site, list_neighbors, list_users
+from rmctl.controllers.kinds.volume.targets import Target, choose_target
+from rmctl.controllers.workloads import disruption
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
+from rmctl.resources.kinds.volume import Copy, Operation, Volume
+from rmctl.resources.records.copies import CopyReport
+from rmctl.resources.records.effect import CANCELLED, EffectRecord
+
+
+@dataclass(frozen=True)
+class VolumeView:
+    epoch: int
+    users: Sequence[Job]
+    """The jobs that name the volume, including those that are being deleted."""
+    neighbors: Sequence[Job]
+    """The jobs that are co-located with a user."""
+    claim: str
+    """The claim of the job or bundle that the volume is named after. Empty if there is none."""
+    is_claim_ending: bool
+    """Whether that job or bundle is being deleted."""
+    is_kept: bool
+    """Whether that bundle has `persistentVolumes`, or a job mounts the volume with `use`."""
+    sites: Mapping[str, Site]
+    reports: Mapping[tuple[str, str], CopyReport]
+    """The copies that the nodes report, by node and engine name."""
+    starts: Sequence[EffectRecord]
+    """The users' start commands that may have created the current copy. Read only until it is known to exist."""
+    effects: Mapping[str, EffectRecord]
+    retired_seconds: float
+    shares: Sequence[Operation | None]
+    """The operation as each of the other volumes that move with this one has it."""
+    target: Target | None
+    """Set while the operation needs a node, and before a move stops its users or switches."""
+    disruption_wait: str
+    """Why a move may not stop the users yet."""
+
+    def report_of(self, copy: Copy) -> CopyReport | None:
+        return self.reports.get((copy.node, copy.name))
+
+
+def observe(volume: Volume, reader: FleetReader) -> VolumeView:
+    status, users = volume.status, list_users(volume.ref, reader)
+    operation, reports = status.operation, reader.copy_reports(volume.ref)
+    shares = [] if operation is None else _read_shares(volume, operation, reader)
+    target = None
+    phases = ("pending", "filled", "copied") if operation is not None and operation.action == "move" else ("pending",)
+    if operation is not None and operation.phase in phases and not operation.error:
+        target = choose_target(volume, operation, shares, reader)
+    names = {copy.node for copy in status.copies} | {node for node, _ in reports} | {job.status.node for job in users}
+    names |= {chosen.node for chosen in (operation, target) if chosen is not None}
+    sites = {name: Site.read(name, reader) for name in filter(None, names)}
+    bundle = reader.by_name(Bundle, volume.name.partition(".")[0], volume.project)
+    claim, is_claim_ending = _read_claim(volume, bundle, reader)
+    is_due_to_stop = operation is not None and (operation.action, operation.phase) == ("move", "filled")
+    return VolumeView(
+        epoch=reader.epoch(),
+        users=users,
+        neighbors=[job for user in users for job in list_neighbors(user, reader)],
+        claim=claim,
+        is_claim_ending=is_claim_ending,
+        is_kept=(bool(claim) and bundle is not None and bundle.spec.persistent_volumes)
+        or any(volume.name in job.spec.used_volumes.values() for job in users),
+        sites=sites,
+        reports={(node, report.copy.name): report for node, report in reports if sites[node].has_reported},
+        starts=tuple(_creating_starts(status.current, users, reader)),
+        effects={record.key: record for record in reader.effects(volume.uid)},
+        retired_seconds=_retired_days(volume, reader) * 86_400,
+        shares=shares,
+        target=target,
+        disruption_wait=_disruption_wait(users, reader) if is_due_to_stop else "",
+    )
+
+
+def _read_shares(volume: Volume, operation: Operation, reader: FleetReader) -> list[Operation | None]:
+    others = (reader.by_name(Volume, name, volume.project) for name in operation.group if name != volume.name)
+    return [None if other is None else other.status.find_operation(operation.id) for other in others]
+
+
+def _read_claim(volume: Volume, bundle: Bundle | None, reader: FleetReader) -> tuple[str, bool]:
+    match volume.name.split("."):
+        case [_, role, mount] if bundle is not None:
+            data = bundle.status.data.get(role)
+            return "" if data is None else data.volumes.get(mount, ""), bundle.deleting
+        case [*owner, _] if len(owner) == 3 and (job := reader.by_name(Job, ".".join(owner), volume.project)):
+            return job.uid, job.deleting
+        case _:
+            return "", False
+
+
+def _creating_starts(copy: Copy | None, users: Sequence[Job], reader: FleetReader) -> Iterator[EffectRecord]:
+    if copy is None or copy.created:
+        return
+    for record in (record for job in users for record in reader.effects(job.uid)):
+        may_have_arrived = record.state != "rejected" or (record.code == CANCELLED and record.attempts > 0)
+        if may_have_arrived and any(mount["id"] == copy.id for mount in record.request.get("mounts", {}).values()):
+            yield record
+
+
+def _retired_days(volume: Volume, reader: FleetReader) -> float:
+    node = reader.by_name(Node, volume.status.current.node) if volume.status.current else None
+    pool = None if node is None else reader.by_name(Pool, node.spec.pool)
+    return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
+
+
+def _disruption_wait(users: Sequence[Job], reader: FleetReader) -> str:
+    """A move waits for runs to complete and for other disruptions to end, but does stop a last ready job."""
+    for job in users:
+        siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
+        budget = disruption.Budget.of(reader.by_name(Bundle, job.spec.bundle, job.project))
+        verdict = disruption.may_disrupt(job, siblings, disruption.Request("move", disruption.Urgency.FORCED), budget)
+        if isinstance(verdict, disruption.Wait):
+            return disruption.explain(verdict, "move")
+    return ""

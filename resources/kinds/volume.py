@@ -1,0 +1,261 @@
+"""Volume: data that outlives jobs, held in one current copy on one node."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from rmctl.resources.backups import BackupPolicy
+from rmctl.resources.errors import InvalidField
+from rmctl.resources.kinds.job_entry import Command, JobName
+from rmctl.resources.model import Bool, Frozen, Instant, Number, updated
+from rmctl.resources.resource import Resource, Spec, Status
+
+VOLUME_FINALIZER = "rmctl/copies"
+ABORTED = "it was aborted"
+ABANDON_ANNOTATION = "rmctl/abandon-volumes"
+"""Allows the deletion of a node that holds persistent volumes."""
+CopyState = Literal["current", "filling", "moved", "retired", "unclaimed", "removing"]
+Action = Literal["backup", "restore", "verify", "import", "reset", "adopt", "move"]
+OperationPhase = Literal["pending", "filling", "filled", "stopping", "copying", "copied", "starting", "done", "failed"]
+
+
+class Dump(Frozen):
+    """A command whose output is backed up instead of the volume's files."""
+
+    job: JobName
+    """The name of the job in which the command runs, such as `db`. It must mount the volume."""
+    command: Command
+    """The program and its arguments."""
+    tar: Bool = False
+    """Whether the output is a tar archive of the volume, which can be restored like any other backup."""
+
+
+class VolumeBackup(BackupPolicy):
+    """Scheduled backups of a volume, to the repository `TO/PROJECT/NAME`."""
+
+    secret: JobName
+    """The secret with the key `password`, plus `accessKey` and `secretKey` for S3, or `sshKey` and `knownHosts` for
+    SFTP."""
+    dump: Dump | None = None
+    """Back up this command's output. If none of the volume's users is running, the files are backed up instead."""
+    stop: Bool = False
+    """Stop the volume's users while its files are backed up."""
+
+    @model_validator(mode="after")
+    def _one_method(self) -> VolumeBackup:
+        if self.stop and self.dump is not None:
+            raise InvalidField("stop", "cannot be combined with dump, which needs a running job")
+        return self
+
+
+class VolumeSpec(Spec):
+    """Data that outlives the jobs that mount it."""
+
+    backup: VolumeBackup | None = None
+    """Scheduled backups."""
+    restore_after_seconds: Annotated[Number, Field(ge=0, le=31_536_000)] | None = None
+    """Restore the last backup on another node once the volume's node has been lost for this long. It applies only if
+    every user has `onDisconnect: stop`."""
+    movable: Bool = False
+    """Let any drain move the volume, even without `--move-volumes`."""
+    implicit: Bool = False
+    """Set on a volume that the server created, until someone applies it. A volume without it is persistent."""
+
+    @model_validator(mode="after")
+    def _restores_a_backup(self) -> VolumeSpec:
+        backup = self.backup
+        if self.restore_after_seconds is not None and (backup is None or (backup.dump and not backup.dump.tar)):
+            raise InvalidField("restoreAfterSeconds", "requires a backup of the files, or a dump with tar: true")
+        return self
+
+
+class Copy(Frozen):
+    """An engine volume on one node."""
+
+    id: str
+    """A unique ID. IDs sort by creation time."""
+    node: str
+    """The node that holds the copy."""
+    name: str
+    """The name of the volume in the node's container engine."""
+    state: CopyState
+    """`current`: jobs mount it. `filling`: an operation is writing it. `moved`: it is the source of a move whose users
+    are not ready yet. `retired`: it was replaced, and can be adopted. `unclaimed`: it may be newer than the current
+    copy. `removing`: its node is being asked to remove it."""
+    since: Instant
+    """When the copy entered this state."""
+    created: bool = True
+    """False until the node is known to have created the copy."""
+    sealed: bool = False
+    """Whether jobs cannot mount a current copy until its node has unsealed it."""
+    claim: str = ""
+    """The UID of the job, or the ID in the bundle's `status.data`, that the copy was last given to."""
+    lineage: str = ""
+    """For a copy that was moved here, the ID of the first copy of the same data."""
+    first_claim: str = ""
+    """The claim under which an older agent knows the copy. Cleared once a current agent has reported it."""
+    size_bytes: int | None = None
+    """The disk space that the copy used when it was last measured."""
+    expires_at: Instant | None = None
+    """When a retired copy will be removed. If unset, it is kept until it is deleted by name."""
+    remove_if: Literal["", "unopened", "sealed"] = ""
+    """The condition that the node checks before it removes the copy."""
+
+    def entering(self, state: CopyState, now: float) -> Copy:
+        return updated(self, state=state, since=now, sealed=False, expires_at=None, remove_if="")
+
+
+class Backup(Frozen):
+    """A good backup."""
+
+    id: str
+    """The ID of the restic snapshot."""
+    at: Instant
+    """When the backup began. Later writes may be missing from it."""
+    size_bytes: int = 0
+    """The size of the data."""
+    kind: str = "files"
+    """`files`, `tar` or `dump`. A plain `dump` can be exported, but not restored."""
+
+
+class Operation(Frozen):
+    """A backup, or a change of the current copy."""
+
+    id: str
+    """A unique ID. The volumes that move together share it."""
+    action: Action
+    """What the operation does. `verify` restores a backup into a temporary copy."""
+    started_at: Instant
+    """When the operation was requested."""
+    phase: OperationPhase = "pending"
+    """The users run during `filling` and `filled`, and are stopped during `stopping`, `copying` and `copied`. In
+    `starting`, the new copy is current. `done` and `failed` are final."""
+    node: str | None = None
+    """The node of the new copy, or of the copy that is being backed up."""
+    copy_id: str | None = None
+    """The ID of that copy."""
+    snapshot: str = ""
+    """The backup to restore: an ID, or `latest`."""
+    backup: Backup | None = None
+    """The backup that was taken or restored."""
+    group: tuple[str, ...] = ()
+    """The names of the volumes that move together."""
+    automatic: bool = False
+    """Whether a schedule, `restoreAfterSeconds` or a drain started the operation."""
+    stops_users: bool = False
+    """For a backup, whether the users are stopped while it is taken."""
+    done_bytes: int = 0
+    """The progress of the current transfer."""
+    stopped_at: Instant | None = None
+    """When the users were asked to stop."""
+    switched_at: Instant | None = None
+    """When the new copy became current."""
+    ended_at: Instant | None = None
+    """When the operation ended."""
+    error: str = ""
+    """Why the operation has failed, or is being aborted."""
+    warning: str = ""
+    """A problem that did not fail the operation, such as a failed repository check."""
+
+
+class VolumeStatus(Status):
+    """The observed state of a volume."""
+
+    state: Literal["New", "InUse", "Unused", "Filling", "Lost", "Unclaimed"] = "New"
+    """`New`: the first job to start creates an empty copy. `InUse`, `Unused`: it has a current copy. `Filling`: a new
+    copy is being prepared. `Lost`: the current copy or its node is gone. `Unclaimed`: it is waiting for `adopt`."""
+    persistent: bool = False
+    """Whether the data stays until it is deleted by name. Otherwise, it is retired with its job or bundle."""
+    copies: tuple[Copy, ...] = ()
+    """All known copies, oldest first."""
+    users: tuple[str, ...] = ()
+    """The jobs that name the volume, as BUNDLE/ROLE/JOB."""
+    hold: str = ""
+    """Why the users must not run. Empty if they may."""
+    operation: Operation | None = None
+    """The operation in progress."""
+    finished: tuple[Operation, ...] = ()
+    """The last five finished operations, newest first."""
+    last_backup: Backup | None = None
+    """The last good backup that this server has taken or restored."""
+    next_backup_at: Instant | None = None
+    """When the next backup is due."""
+    backups_since: Instant | None = None
+    """When the volume first had both data and a backup schedule."""
+    maintained_at: Instant | None = None
+    """When the repository was last pruned and checked."""
+    epoch: int = 0
+    """The number of times that the server's database had been restored when this status was computed."""
+
+    @property
+    def current(self) -> Copy | None:
+        return next((copy for copy in self.copies if copy.state == "current"), None)
+
+    @property
+    def has_data(self) -> bool:
+        return self.current is not None and self.current.created
+
+    @property
+    def unclaimed(self) -> list[Copy]:
+        return [copy for copy in self.copies if copy.state == "unclaimed"]
+
+    def with_copy(self, copy: Copy) -> VolumeStatus:
+        """Add the copy, or replace the one with the same ID."""
+        copies = {other.id: other for other in (*self.copies, copy)}
+        return updated(self, copies=tuple(copies[copy_id] for copy_id in sorted(copies)))
+
+    def in_epoch(self, epoch: int) -> VolumeStatus:
+        """Drop the plans made before the server's database was restored, because events may have overtaken them."""
+        if epoch == self.epoch:
+            return self
+        copies = tuple(updated(copy, expires_at=None) for copy in self.copies)
+        operation = self.operation and updated(self.operation, error="the server was restored from a backup")
+        return updated(self, epoch=epoch, copies=copies, operation=operation)
+
+    def find_named(self, node: str, name: str) -> Copy | None:
+        return next((copy for copy in self.copies if (copy.node, copy.name) == (node, name)), None)
+
+    def find_copy(self, copy_id: str | None) -> Copy | None:
+        return next((copy for copy in self.copies if copy.id == copy_id), None)
+
+    def find_operation(self, operation_id: str) -> Operation | None:
+        operations = filter(None, (self.operation, *self.finished))
+        return next((operation for operation in operations if operation.id == operation_id), None)
+
+
+class Volume(Resource[VolumeSpec, VolumeStatus]):
+    """A volume resource."""
+
+    @property
+    def is_persistent(self) -> bool:
+        return self.status.persistent or not self.spec.implicit or self.spec.backup is not None
+
+    @property
+    def node(self) -> str | None:
+        """The node that holds the data, if there is any."""
+        current = self.status.current
+        return current.node if current is not None and current.created else None
+
+    @property
+    def was_placed(self) -> bool:
+        """Whether a recent operation put the current copy on its node, as opposed to a job that started there."""
+        current, operations = self.status.current, filter(None, (self.status.operation, *self.status.finished))
+        return current is not None and any(past.switched_at and past.copy_id == current.id for past in operations)
+
+    def is_for(self, claim: str) -> bool:
+        """Return True if a job with this claim may mount the current copy. Scoped data never passes to a new owner."""
+        current = self.status.current
+        return current is not None and (self.is_persistent or current.claim == claim)
+
+    def needs(self, node: str) -> bool:
+        """Return True if the volume keeps this node's cloud instance from being terminated."""
+        copies = (copy for copy in self.status.copies if copy.node == node and copy.state != "removing")
+        return any(self.is_persistent or copy.state != "retired" for copy in copies if copy.created)
+
+    @property
+    def repository(self) -> str | None:
+        """The location of the volume's restic repository."""
+        backup = self.spec.backup
+        return None if backup is None else f"{backup.to.rstrip('/')}/{self.project}/{self.name}"

@@ -1,0 +1,121 @@
+"""A volume's copies and backups, as the server and the agents name them."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import asdict, dataclass, field
+from typing import Literal, NamedTuple
+
+VOLUMES_DRIVER, RESTIC, RSYNC = "volumes", "restic", "rsync"
+"""The drivers of an agent that manages copies, can back them up, and can move them."""
+ENGINE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}", re.ASCII)
+SHARED = "_shared"
+"""Stands for the job in the legacy name of a bundle volume. Job names contain no underscore."""
+GOOD_TAG = "good"
+"""Marks a snapshot once every step has succeeded. restic also saves snapshots that are incomplete."""
+REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
+
+COPY_UNAVAILABLE = "COPY_UNAVAILABLE"
+COPY_MISSING = "COPY_MISSING"
+COPY_OPENED = "COPY_OPENED"
+COPY_NOT_SEALED = "COPY_NOT_SEALED"
+NOT_RESTORABLE = "NOT_RESTORABLE"
+OPERATION_FAILED = "OPERATION_FAILED"
+
+CopyState = Literal["filling", "filled", "current", "sealed", "retired"]
+
+
+@dataclass(frozen=True)
+class CopyRef:
+    """`name` is the engine volume, which identifies the copy on its node. The rest is empty until a server sets it."""
+
+    name: str
+    project: str = ""
+    volume: str = ""
+    id: str = ""
+
+
+@dataclass(frozen=True)
+class Mount:
+    """A copy to mount. With `create`, a node that has never had it creates it."""
+
+    copy: CopyRef
+    create: bool = False
+
+
+@dataclass(frozen=True)
+class CopyReport:
+    """What a node knows about a copy. The defaults describe an engine volume that it has no record of."""
+
+    copy: CopyRef
+    state: CopyState = "current"
+    opened: bool = True
+    """Whether a job has ever mounted it."""
+    missing: bool = False
+    size_bytes: int | None = None
+    done_bytes: int = 0
+    """The progress of the running fill or backup."""
+    problem: str = ""
+    """Why the import into it failed."""
+
+
+@dataclass(frozen=True)
+class Access:
+    """A restic repository, and the values of its secret."""
+
+    url: str
+    secrets: dict[str, str] = field(repr=False)
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A good backup. A `tar` dump restores like `files`; any other `dump` can only be exported."""
+
+    id: str
+    at: float
+    size_bytes: int
+    kind: Literal["files", "tar", "dump"]
+    host: str
+    warning: str = ""
+    """Why the retention or maintenance that followed the backup failed."""
+    is_first: bool = False
+    """Whether the repository had to be created."""
+
+    @staticmethod
+    def parse(text: str) -> Snapshot:
+        return Snapshot(**json.loads(text))
+
+    def encode(self) -> str:
+        return json.dumps(asdict(self))
+
+
+class LegacyName(NamedTuple):
+    """`job` is None for a bundle volume."""
+
+    project: str
+    bundle: str
+    role: str
+    job: str | None
+    volume: str
+
+
+def check_repository(text: str) -> str:
+    """Return the location unchanged, or raise ValueError. Other restic backends can run arbitrary commands."""
+    if not REPOSITORY.fullmatch(text):
+        forms = "an absolute path, s3:https://HOST/BUCKET or sftp:USER@HOST:PATH"
+        raise ValueError(f"{json.dumps(text[:80], ensure_ascii=False)} is not a backup location; expected {forms}")
+    return text
+
+
+def legacy_name(project: str, job: str, volume: str) -> str:
+    """Return the engine volume that a start without mounts uses. `job` is BUNDLE.ROLE.JOB or BUNDLE.ROLE._shared."""
+    return f"{job}.{volume}" if project == "default" else f"{project}.{job}.{volume}"
+
+
+def parse_legacy_name(name: str) -> LegacyName | None:
+    parts = name.split(".")
+    if len(parts) not in (4, 5):
+        return None
+    project, bundle, role, job, volume = ["default", *parts][-5:]
+    return LegacyName(project, bundle, role, None if job == SHARED else job, volume)

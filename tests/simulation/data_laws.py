@@ -1,0 +1,154 @@
+"""The invariants of volumes, which hold in every profile.
+
+1. An acknowledged write stays in some copy, unless it was deleted by name or its scoped copy has expired.
+2. A job starts on all earlier writes to a persistent volume, unless its data was replaced on request; and never on a
+   retired copy.
+3. Two copies of a persistent volume are never open at once, unless a node was written off.
+4. A backup has every write that was made before the time that it is reported with.
+5. Once faults stop, every operation ends and holds no user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources import conditions
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.volume import Backup, Volume
+from rmctl.resources.names import job_display_name
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import ResourceWritten
+from tests.simulation.replica_laws import LossAware
+from tests.support.copies import FakeCopy
+
+if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
+    from tests.simulation.world import World
+
+
+class DataLaws(LossAware):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.persistent: set[str] = set()
+        """The volumes that the workload has asked to keep."""
+        self.deleted: set[str] = set()
+        """The IDs of the copies that the workload has deleted by name."""
+        self.rewound: set[str] = set()
+        """The volumes whose status has been set back, as by a restore of the server."""
+        self.volumes: dict[str, Volume] = {}
+        self._writes: list[tuple[FakeCopy, float]] = []
+        self._expired: set[str] = set()
+        self._latest: dict[str, FakeCopy] = {}
+        """The copy on which a job last started, by volume. Unset once the data has been replaced on request."""
+
+    def next_write(self, copy: FakeCopy) -> int:
+        self._writes.append((copy, self.world.scheduler.now))
+        return len(self._writes) - 1
+
+    def rewind(self, name: str) -> None:
+        self.rewound.add(name)
+        self._latest.pop(name, None)
+
+    def notified(self, note: object) -> None:
+        super().notified(note)
+        if not (isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume)):
+            return
+        self.volumes[volume.name] = volume
+        if not isinstance(before := note.before, Volume):
+            return
+        for copy in volume.status.copies:
+            old = before.status.find_copy(copy.id)
+            if copy.state == "removing" and old is not None and (old.expires_at or copy.since + 1) <= copy.since:
+                self._expired.add(copy.id)
+        operation, previous = volume.status.operation, before.status.operation
+        is_switch = operation is not None and operation.switched_at and not (previous and previous.switched_at)
+        if is_switch and operation is not None and operation.action != "move":
+            self._latest.pop(volume.name, None)
+        if is_switch:
+            self.world.counts["switches of copies"] += 1
+        done = (
+            volume.status.finished[0]
+            if volume.status.finished[:1] != before.status.finished[:1] and volume.status.finished
+            else None
+        )
+        if done is not None and done.action == "backup" and done.backup is not None:
+            self._check_backup(volume, done.backup, done.copy_id)
+
+    def _check_backup(self, volume: Volume, backup: Backup, copy_id: str | None) -> None:
+        self.world.counts["backups"] += 1
+        snapshots = self.world.storage.snapshots[volume.repository or ""]
+        saved = next(writes for snapshot, writes in snapshots if snapshot.id == backup.id)
+        earlier = {
+            number for number, (copy, at) in enumerate(self._writes) if copy.ref.id == copy_id and at < backup.at
+        }
+        if earlier - saved and not self.world.counts["jumps"]:
+            self.world.fail(f"the backup of {volume.ref} lacks writes from before the time that it is reported with")
+
+    def removed(self, copy: FakeCopy) -> None:
+        self.world.counts["copies removed"] += 1
+        others = (other.writes for node in self.world.nodes for other in node.machine.volumes.by_name.values())
+        has_expired = copy.ref.id in self._expired and copy.ref.volume not in self.persistent
+        is_excused = has_expired or copy.ref.id in self.deleted or not copy.opened
+        if not is_excused and (lost := copy.writes.difference(*others)):
+            self.world.fail(f"{len(lost)} writes to {copy.ref.volume} were removed with their last copy")
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        for mount in () if command.instance in self.written_off else command.mounts.values():
+            name, copy = mount.copy.volume, agent.machine.volumes.by_name[mount.copy.name]
+            listed = self.volumes[name].status.find_copy(copy.ref.id)
+            if listed is not None and listed.state == "retired" and name not in self.rewound:
+                self.world.fail(f"{command.job} starts on a retired copy of {name}")
+            if name in self.persistent:
+                is_unaware = mount.create and name in self.rewound
+                if (missing := self._latest.get(name, copy).writes - copy.writes) and not is_unaware:
+                    self.world.fail(f"{command.job} starts without {len(missing)} writes to {name}")
+                self._latest[name] = copy
+                self._check_single_copy(command, copy)
+
+    def _check_single_copy(self, command: StartJob, copy: FakeCopy) -> None:
+        for node in self.world.nodes:
+            for other in node.machine.volumes.by_name.values():
+                users = (user for user in node.machine.volumes.list_users(other.ref.name) if user.running)
+                is_rival = other is not copy and other.ref.volume == copy.ref.volume not in self.rewound
+                if is_rival and any(user.facts.id not in self.written_off for user in users):
+                    self.world.fail(f"{command.job} opens {copy.ref.volume} while another copy is open on {node.name}")
+
+    def has_stopped(self, allocation: Allocation) -> bool:
+        """Whether an operation has stopped the allocation's job, for a volume that is on the allocation's node."""
+        job = job_display_name(allocation.owner.name)
+        used = (volume.status for volume in self.volumes.values() if job in volume.status.users)
+        here = (status for status in used if status.current and status.current.node == allocation.node)
+        return any(past and past.stopped_at for status in here for past in (status.operation, *status.finished))
+
+    def explains(self, job: Job) -> bool:
+        """Only an administrator can resolve volumes that are lost, unclaimed or on different nodes."""
+        volumes = list(self.volumes.values())
+        ready = conditions.find(job.status.conditions, "Ready")
+        is_waiting = ready is not None and ("volume/" in ready.message or ready.reason in ("WaitingForVolume", "NoFit"))
+        is_split = len({volume.node for volume in volumes} - {None}) > 1
+        return is_waiting and (is_split or any(volume.status.state in ("Lost", "Unclaimed") for volume in volumes))
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        listed = set()
+        for volume in resources.list_all(tx, "volume"):
+            status = volume.status
+            listed |= {(copy.node, copy.name) for copy in status.copies}
+            if status.operation is not None:
+                yield f"the {status.operation.action} of {volume.ref} is still {status.operation.phase}"
+            if not status.unclaimed and (
+                status.hold or (status.state != "Lost" and any(c.sealed for c in status.copies))
+            ):
+                yield f"{volume.ref} still holds its users"
+            for copy in status.copies:
+                if copy.state in ("filling", "moved", "removing") and copy.node in self._connected():
+                    yield f"copy {copy.id} of {volume.ref} is still {copy.state}"
+        for node in (node for node in self.world.nodes if node.name in self._connected()):
+            unlisted = (name for name in node.machine.volumes.by_name if (node.name, name) not in listed)
+            yield from (f"no volume lists {name} on {node.name}" for name in unlisted)
+
+    def _connected(self) -> set[str]:
+        return {node.name for node in self.world.nodes if node.connected_at is not None}

@@ -1,0 +1,132 @@
+"""An in-memory model of an agent's copies, which hold numbered writes, with the real agent's guards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.providers.volume_commands import BackUp, CopyRequest, FillCopy, RemoveCopy, SetCopy
+from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.copies import (
+    COPY_MISSING,
+    COPY_NOT_SEALED,
+    COPY_OPENED,
+    COPY_UNAVAILABLE,
+    OPERATION_FAILED,
+    RESTIC,
+    RSYNC,
+    VOLUMES_DRIVER,
+    CopyRef,
+    CopyReport,
+    CopyState,
+    Snapshot,
+)
+from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
+
+COPY_DRIVERS = (Driver(VOLUMES_DRIVER), Driver(RESTIC), Driver(RSYNC))
+BUSY = Deferred("the copy is still open", 1.0)
+
+
+@dataclass
+class FakeCopy:
+    ref: CopyRef
+    state: CopyState = "filling"
+    opened: bool = False
+    writes: frozenset[int] = frozenset()
+
+
+@dataclass
+class Storage:
+    """What the nodes share: the backup repositories, and a way to reach each other's copies."""
+
+    find_node: Callable[[str], FakeCopies | None]
+    """Returns None while a node is unreachable."""
+    snapshots: dict[str, list[tuple[Snapshot, frozenset[int]]]] = field(default_factory=dict)
+
+
+@dataclass
+class FakeCopies:
+    storage: Storage
+    is_open: Callable[[str], bool]
+    now: Callable[[], float]
+    removing: Callable[[FakeCopy], None] = lambda _copy: None
+    by_name: dict[str, FakeCopy] = field(default_factory=dict)
+
+    def reports(self) -> tuple[CopyReport, ...]:
+        return tuple(CopyReport(copy.ref, copy.state, copy.opened) for copy in self.by_name.values())
+
+    def lose_records(self) -> None:
+        """The engine's labels still identify each copy."""
+        for copy in self.by_name.values():
+            copy.state, copy.opened = "current", True
+
+    def open(self, start: StartJob) -> Deferred | None:
+        assert start.mounts.keys() == start.spec.volumes.keys(), f"{start.job} starts without naming all its copies"
+        for mount in start.mounts.values():
+            if mount.create:
+                self.by_name.setdefault(mount.copy.name, FakeCopy(mount.copy, "filled"))
+            copy = self.by_name.get(mount.copy.name)
+            if copy is None or copy.state not in ("filled", "current"):
+                return Deferred(f"cannot mount {mount.copy.name}", 1.0, COPY_UNAVAILABLE)
+        for mount in start.mounts.values():
+            self._set(mount.copy, "current")
+        return None
+
+    def execute(self, request: CopyRequest) -> ApplyResult:
+        name = request.copy.name
+        copy = self.by_name.get(name)
+        match request:
+            case FillCopy():
+                return self._fill(request)
+            case RemoveCopy():
+                return Applied("") if copy is None else self._remove(copy, request.only_if)
+            case _ if copy is None:
+                return Rejected(f'the container engine has no volume "{name}"', COPY_MISSING)
+            case SetCopy(state="sealed") if self.is_open(name):
+                return BUSY
+            case SetCopy():
+                self._set(request.copy, request.state)
+                return Applied("")
+            case BackUp():
+                snapshots = self.storage.snapshots.setdefault(request.repository.url, [])
+                snapshot = Snapshot(f"{len(snapshots):08x}", self.now(), len(copy.writes), "files", request.host)
+                snapshots += [] if request.prepare_only else [(snapshot, copy.writes)]
+                return Applied(snapshot.encode())
+
+    def _set(self, ref: CopyRef, state: CopyState) -> None:
+        copy = self.by_name[ref.name]
+        copy.ref, copy.state, copy.opened = ref, state, copy.opened or state == "current"
+
+    def _fill(self, request: FillCopy) -> ApplyResult:
+        copy = self.by_name.setdefault(request.copy.name, FakeCopy(request.copy))
+        if copy.opened:
+            return Rejected("a job has opened the copy", COPY_OPENED)
+        if request.repository is not None:
+            snapshots = self.storage.snapshots.get(request.repository.url, [])
+            matches = [pair for pair in snapshots if request.snapshot in ("latest", pair[0].id)]
+            if not matches:
+                return Rejected("the repository has no such backup", OPERATION_FAILED)
+            copy.state, copy.writes = "filled", matches[-1][1]
+            return Applied(matches[-1][0].encode())
+        if request.source:
+            node = self.storage.find_node(request.source_node)
+            if node is None:
+                return Deferred(f"cannot reach {request.source_node}", 1.0)
+            source = node.by_name.get(request.source)
+            if source is None or (request.final and source.state != "sealed"):
+                return Rejected("the source is missing, or is not sealed", OPERATION_FAILED)
+            copy.writes = source.writes
+        copy.state = "filled" if request.final else copy.state
+        return Applied("")
+
+    def _remove(self, copy: FakeCopy, only_if: str) -> ApplyResult:
+        if only_if == "unopened" and copy.opened:
+            return Rejected("a job has opened the copy", COPY_OPENED)
+        if only_if == "sealed" and copy.state != "sealed":
+            return Rejected(f"the copy is {copy.state}", COPY_NOT_SEALED)
+        if self.is_open(copy.ref.name):
+            return BUSY
+        del self.by_name[copy.ref.name]
+        self.removing(copy)
+        return Applied("")

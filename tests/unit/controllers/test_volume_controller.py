@@ -1,0 +1,408 @@
+"""Volumes with all controllers and scripted agents: lifetimes, unknown copies, lost nodes, operations and upgrades."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.agents.messages import JobDirectory
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.resources.deletion_checks import check_node_unused, check_volume_empty
+from rmctl.controllers.fleet import volume_requests
+from rmctl.controllers.fleet.volume_requests import VolumeRefused
+from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
+from rmctl.controllers.providers.volume_commands import BackUp, FillCopy
+from rmctl.resources.kinds.volume import Action, Operation, VolumeStatus
+from rmctl.resources.records.copies import CopyRef, Snapshot
+from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred, Rejected
+from rmctl.store import queue, resources
+from rmctl.store.db.transaction import Tx
+from tests.support.builders import a_pool
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.copies import COPY_DRIVERS, FakeCopy
+from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, elastic_fleet, ref_of
+from tests.unit.controllers.test_replicas import DB, SHOP, declare_lost, delay_stops, deploy, running, service
+
+PG = "volume/shop/pg"
+BACKUP = {"to": "/backups", "secret": "backups"}
+OLD_DRIVERS = tuple(driver for driver in DRIVERS if driver not in COPY_DRIVERS)
+DATA = frozenset({1, 2, 3})
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        fleet.secrets["default", "backups", "password"] = "hunter2"
+        fleet.apply("pool/local", a_pool())
+        fleet.join("a")
+        yield fleet
+
+
+def shop(fleet: ElasticFleet, *others: Any, persistent: bool = True, **fields: Any) -> None:
+    deploy(fleet, service("db", "pg", **fields), *others, volumes=["pg"], persistentVolumes=persistent)
+
+
+def shop_with_data(fleet: ElasticFleet, *others: Any, **options: Any) -> None:
+    """Run the database on `a`, write to it, and add the node `b`."""
+    shop(fleet, *others, **options)
+    mounted(fleet).writes = DATA
+    fleet.join("b")
+
+
+def mounted(fleet: ElasticFleet) -> FakeCopy:
+    status = fleet.get(DB).status
+    agent = fleet.agents[status.node]
+    (start,) = {start.instance: start for start in agent.starts if start.instance == status.instance_id}.values()
+    return agent.copies.by_name[start.mounts["pg"].copy.name]
+
+
+def copies(fleet: ElasticFleet, name: str = PG) -> list[tuple[str, str]]:
+    return [(copy.node, copy.state) for copy in fleet.get(name).status.copies]
+
+
+def run(fleet: ElasticFleet, action: Action, **options: Any) -> Operation:
+    operation = fleet.store.write(lambda tx: volume_requests.begin(tx, ref_of(PG), action, **options))
+    fleet.advance(3)
+    return fleet.get(PG).status.find_operation(operation.id)
+
+
+def set_status(fleet: ElasticFleet, status: VolumeStatus) -> None:
+    """Put back a status from before a restore of the server's database."""
+
+    def write(tx: Tx) -> None:
+        resources.replace_status(tx, resources.get(tx, ref_of(PG)), status.model_copy(update={"epoch": -1}))
+        queue.enqueue(tx, ref_of(PG))
+
+    fleet.write(write)
+    fleet.advance(3)
+
+
+def failing(condition: Callable[[Any], bool]) -> Callable[..., Rejected | None]:
+    return lambda _, command: Rejected("disk full") if condition(command.request) else None
+
+
+def is_last_pass(request: Any) -> bool:
+    return isinstance(request, FillCopy) and request.final
+
+
+def test_a_persistent_volume_outlives_its_bundle(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, service("web"))
+    fleet.delete(SHOP)
+    assert fleet.condition(PG) == ("Unused", "is on a, and no job names it")
+    fleet.apply("bundle/other", {"pool": "local", "jobs": [service("hog", vcpu=1, node="b")]})
+    deploy(fleet, service("aaa"), service("db", "pg"), volumes=["pg"], persistentVolumes=False)
+    fleet.advance(2)
+    assert (running(fleet)["a"], mounted(fleet).writes) == (["aaa", "db"], DATA)
+
+
+def test_scoped_data_can_be_reclaimed_until_it_expires(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, persistent=False)
+    fleet.delete(SHOP)
+    fleet.store.write(lambda tx: volume_requests.reclaim(tx, ref_of(PG)))
+    shop(fleet, persistent=False)
+    fleet.advance(2)
+    assert mounted(fleet).writes == DATA
+    fleet.delete(SHOP)
+    fleet.advance(7 * 86_400 - 10, step=86_400)
+    assert copies(fleet) == [("a", "retired")]
+    fleet.advance(20, step=10)
+    assert (fleet.get(PG), fleet.agents["a"].copies.by_name) == (None, {})
+
+
+def test_making_volumes_persistent_restarts_nothing(fleet: ElasticFleet) -> None:
+    shop(fleet, persistent=False)
+    shop(fleet)
+    assert (fleet.get(PG).status.persistent, len(fleet.agents["a"].starts)) == (True, 1)
+
+
+def test_data_is_deleted_only_by_name_and_only_when_no_job_names_it(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    with pytest.raises(VolumeRefused, match="is in use by job/shop/primary/db"):
+        fleet.write(lambda tx: volume_requests.delete(tx, ref_of(PG)))
+    fleet.delete(SHOP)
+    with pytest.raises(Problem, match="only its delete operation"):
+        fleet.write(lambda tx: check_volume_empty(tx, fleet.get(PG), False))
+    with pytest.raises(Problem, match="holds 1 persistent volume"):
+        fleet.write(lambda tx: check_node_unused(tx, fleet.get("node/a"), False))
+    fleet.write(lambda tx: volume_requests.delete(tx, ref_of(PG)))
+    assert (fleet.get(PG), fleet.agents["a"].copies.by_name) == (None, {})
+
+
+def test_an_unknown_copy_is_kept_and_its_job_waits_for_adoption(fleet: ElasticFleet) -> None:
+    agent = fleet.agents["a"]
+    agent.copies.by_name["shop.primary._shared.pg"] = FakeCopy(
+        CopyRef("shop.primary._shared.pg"), "current", True, DATA
+    )
+    agent.report_copies()
+    shop(fleet, persistent=False)
+    assert (fleet.get(PG).status.state, fleet.condition(DB)[0], running(fleet)) == ("Unclaimed", "WaitingForVolume", {})
+    assert (run(fleet, "adopt").phase, mounted(fleet).writes) == ("done", DATA)
+
+
+def test_a_renamed_job_starts_after_the_old_one_has_exited(
+    fleet: ElasticFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop(fleet)
+    old = fleet.get(DB).status.instance_id
+    delay_stops(fleet, "a", DB, monkeypatch)
+    deploy(fleet, service("postgres", "pg"), volumes=["pg"])
+    assert running(fleet) == {"a": ["db"]}
+    fleet.agents["a"].report(old, state="exited", signal=15, cause="stopped")
+    fleet.advance(1)
+    assert running(fleet) == {"a": ["postgres"]}
+
+
+def test_a_job_waits_for_the_volume_that_it_uses(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "pg"), volumes=[{"name": "pg", "use": "media"}])
+    assert fleet.condition(DB)[1] == "is waiting for volume/media, which does not exist; apply it, or import its data"
+    fleet.apply("volume/media", {})
+    assert (mounted(fleet).ref.volume, fleet.get(PG)) == ("media", None)
+
+
+def test_after_a_node_is_lost_the_job_waits_for_a_restore_and_the_old_copy_can_be_adopted(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, service("web"))
+    fleet.apply(PG, {"backup": BACKUP})
+    assert run(fleet, "backup").phase == "done"
+    mounted(fleet).writes |= {4}
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    with pytest.raises(VolumeRefused, match="may still be in use on a"):
+        run(fleet, "restore")
+    fleet.agents["a"] = agent
+    declare_lost(fleet, "a")
+    assert (fleet.get(PG).status.state, running(fleet)) == ("Lost", {})
+    assert (run(fleet, "restore").phase, running(fleet), mounted(fleet).writes) == ("done", {"b": ["db", "web"]}, DATA)
+    agent.instances.clear()
+    fleet._connect(agent)
+    fleet.advance(6)
+    assert (run(fleet, "adopt").phase, mounted(fleet).writes) == ("done", DATA | {4})
+    assert (running(fleet), copies(fleet)) == ({"a": ["db", "web"]}, [("a", "current"), ("b", "retired")])
+
+
+def test_the_advice_for_a_lost_volume_with_a_plain_dump_is_to_load_it(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": {**BACKUP, "dump": {"job": "db", "command": ["pg_dump"]}}})
+    fleet.copy_result = lambda *_: Applied(Snapshot("1234abcd", 0, 5, "dump", "host").encode())
+    run(fleet, "backup")
+    declare_lost(fleet, "a")
+    assert re.findall("`rmctl (.*?)`", fleet.condition(PG)[1]) == [
+        "volume reset shop/primary/pg",
+        "volume export shop/primary/pg --from 1234abcd",
+    ]
+
+
+def test_jobs_name_the_other_volume_that_keeps_their_replica_down(fleet: ElasticFleet) -> None:
+    own = "volume/shop/primary/web/own"
+    shop_with_data(fleet, service("web", "own"))
+    fleet.apply(PG, {"backup": BACKUP})
+    run(fleet, "backup")
+    agent = fleet.agents["a"]
+    declare_lost(fleet, "a")
+    assert run(fleet, "restore").warning.startswith(f"its jobs also need {own}, which is lost: run `rmctl volume reset")
+    assert fleet.get(DB).blocker_for("WaitingForVolume") == f"rmctl why {own}"
+    fleet.write(lambda tx: volume_requests.begin(tx, ref_of(own), "reset"))
+    agent.instances.clear()
+    fleet._connect(agent)
+    fleet.advance(10)
+    assert running(fleet) == {"b": ["db", "web"]}
+    assert run(fleet, "adopt").warning.endswith("run `rmctl migrate volume/shop/primary/pg --to b`")
+    assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl migrate volume/shop/primary/pg --to b"
+    assert (run(fleet, "move", node="b").phase, running(fleet)) == ("done", {"b": ["db", "web"]})
+    assert fleet.get(DB).status.blocker is None
+
+
+@pytest.mark.parametrize(("rule", "state"), [("stop", "InUse"), ("replace", "Lost")])
+def test_an_automatic_restore_needs_fenced_users(fleet: ElasticFleet, rule: str, state: str) -> None:
+    shop_with_data(fleet, onDisconnect=rule)
+    fleet.apply(PG, {"backup": BACKUP, "restoreAfterSeconds": 30})
+    run(fleet, "backup")
+    fleet.disconnect("a")
+    fleet.advance(150, step=5)
+    is_restored = rule == "stop"
+    assert (fleet.get(PG).status.state, fleet.condition(PG, "WritesLost") is not None) == (state, is_restored)
+    assert running(fleet) == ({"b": ["db"]} if is_restored else {})
+
+
+def test_a_failed_restore_leaves_the_job_untouched(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": BACKUP})
+    assert (run(fleet, "restore").error, copies(fleet)) == ("the repository has no such backup", [("a", "current")])
+    assert (len(fleet.agents["a"].starts), len(fleet.agents["a"].copies.by_name)) == (1, 1)
+
+
+def test_a_failing_backup_restarts_the_job_and_becomes_overdue(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": {**BACKUP, "stop": True, "maxAgeHours": 2, "schedule": {"cron": "0 * * * *"}}})
+    fleet.copy_result = failing(lambda request: isinstance(request, BackUp) and not request.prepare_only)
+    fleet.advance(2 * 3600 + 600, step=600)
+    assert fleet.condition(PG, "BackupOverdue")[1].endswith("the last attempt failed: disk full")
+    assert (running(fleet), fleet.get(DB).status.restarts.last_hour) == ({"a": ["db"]}, 0)
+    fleet.copy_result = lambda *_: None
+    fleet.advance(3600, step=600)
+    assert fleet.condition(PG, "BackupOverdue")[0] == "NotYet"
+
+
+def test_a_drain_moves_all_volumes_of_co_located_jobs(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, service("cache", "own"), service("web"))
+    fleet.apply("drain/a", {"node": "a", "moveVolumes": True})
+    fleet.advance(10)
+    assert (running(fleet), mounted(fleet).writes) == ({"b": ["cache", "db", "web"]}, DATA)
+    assert (fleet.get("drain/a").status.phase, fleet.agents["a"].copies.by_name) == ("done", {})
+
+
+@pytest.mark.parametrize("action", ["backup", "reset"])
+def test_a_job_that_was_stopped_for_its_volume_resumes_on_a_cordoned_node(fleet: ElasticFleet, action: Action) -> None:
+    shop_with_data(fleet, service("web"))
+    fleet.apply(PG, {"backup": {**BACKUP, "stop": True}})
+    fleet.apply("node/a", {"cordoned": True})
+    assert (run(fleet, action).phase, running(fleet)) == ("done", {"a": ["db", "web"]})
+    assert (len(fleet.agents["a"].starts), fleet.get(DB).status.resuming) == (3, False)
+
+
+def test_a_drain_whose_move_fails_restarts_the_job_and_does_not_stop_it_again(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.copy_result = failing(is_last_pass)
+    fleet.apply("drain/a", {"node": "a", "moveVolumes": True})
+    fleet.advance(200, step=5)
+    assert (running(fleet), len(fleet.agents["a"].starts)) == ({"a": ["db"]}, 2)
+    assert "volume/shop/primary/pg (cannot move: disk full)" in fleet.condition("drain/a")[1]
+
+
+@pytest.mark.parametrize("problem", ["secret", "repository"])
+def test_a_backup_that_cannot_begin_stops_no_job(fleet: ElasticFleet, problem: str) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": {**BACKUP, "stop": True, "secret": "typo" if problem == "secret" else "backups"}})
+    fleet.copy_result = failing(lambda request: isinstance(request, BackUp))
+    assert (run(fleet, "backup").phase, len(fleet.agents["a"].starts)) == ("failed", 1)
+
+
+def test_a_move_stops_no_job_if_the_target_cannot_pull_its_image(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.pull_result = Deferred("db:1 does not exist", 60, PULL_REFUSED)
+    assert (run(fleet, "move").error, len(fleet.agents["a"].starts)) == ("db:1 does not exist", 1)
+    assert copies(fleet) == [("a", "current")]
+
+
+@pytest.mark.parametrize(("is_final", "starts"), [(False, 1), (True, 2)])
+def test_a_move_does_not_switch_to_a_node_that_has_filled_up(fleet: ElasticFleet, is_final: bool, starts: int) -> None:
+    shop_with_data(fleet)
+    slow = Deferred("copying", 1)
+    fleet.copy_result = lambda _, command: slow if getattr(command.request, "final", None) is is_final else None
+    move = run(fleet, "move")
+    fleet.apply("bundle/other", {"pool": "local", "jobs": [service("hog", vcpu=2, node="b")]})
+    fleet.copy_result = lambda *_: None
+    fleet.advance(5)
+    assert fleet.get(PG).status.find_operation(move.id).error.startswith("no existing node fits job/shop/primary/db")
+    assert (running(fleet)["a"], len(fleet.agents["a"].starts), mounted(fleet).writes) == (["db"], starts, DATA)
+
+
+def test_a_drain_spreads_its_volumes_over_the_nodes_that_fit(fleet: ElasticFleet) -> None:
+    for name in ("one", "two"):
+        fleet.apply(f"bundle/{name}", {"pool": "local", "jobs": [service(name, "own", vcpu=1)]})
+    fleet.join("b", vcpu=1)
+    fleet.join("c", vcpu=1)
+    fleet.apply("drain/a", {"node": "a", "moveVolumes": True})
+    fleet.advance(20)
+    assert (fleet.get("drain/a").status.phase, sorted(volume.node for volume in fleet.list("volume"))) == (
+        "done",
+        ["b", "c"],
+    )
+
+
+def test_no_volume_switches_if_one_of_the_group_fails(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, service("cache", "own"))
+    fleet.copy_result = failing(lambda request: is_last_pass(request) and request.copy.volume.endswith(".own"))
+    assert run(fleet, "move").error == "a volume that moves with it failed: disk full"
+    assert (running(fleet), fleet.agents["b"].copies.by_name) == ({"a": ["cache", "db"]}, {})
+
+
+def test_a_move_keeps_its_source_if_the_job_does_not_become_ready(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.becomes_ready = False
+    assert run(fleet, "move").phase == "starting"
+    fleet.advance(620, step=20)
+    assert copies(fleet) == [("a", "retired"), ("b", "current")]
+
+
+def test_a_restored_server_does_not_remove_the_copy_of_a_move_that_has_finished(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.copy_result = lambda _, command: Deferred("copying", 1) if getattr(command.request, "final", False) else None
+    assert run(fleet, "move").phase == "copying"
+    backed_up, fleet.copy_result = fleet.get(PG).status, lambda *_: None
+    fleet.advance(5)
+    set_status(fleet, backed_up)
+    assert (copies(fleet), running(fleet)) == ([("a", "current"), ("b", "unclaimed")], {})
+    assert (run(fleet, "adopt").phase, mounted(fleet).writes) == ("done", DATA)
+
+
+def test_a_restored_server_forgets_when_retired_copies_expire(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, persistent=False)
+    fleet.delete(SHOP)
+    set_status(fleet, fleet.get(PG).status)
+    fleet.advance(8 * 86_400, step=86_400)
+    assert copies(fleet) == [("a", "retired")]
+
+
+def test_a_persistent_volume_keeps_a_drained_cloud_instance(fleet: ElasticFleet) -> None:
+    fleet.apply("pool/local", {"tiers": [*a_pool()["tiers"], a_tier(idleSeconds=10)]})
+    fleet.apply("node/a", {"cordoned": True})
+    shop(fleet)
+    fleet.wait(fleet.is_running, 60)
+    node = fleet.get(DB).status.node
+    fleet.delete(SHOP)
+    fleet.apply(f"drain/{node}", {"node": node, "force": True, "reason": "a test", "timeoutMs": 0})
+    fleet.advance(40, step=5)
+    assert (fleet.condition(f"node/{node}", "Retained")[0], len(fleet.cloud.live_instances)) == ("Volumes", 1)
+    fleet.write(lambda tx: volume_requests.delete(tx, ref_of(PG)))
+    fleet.advance(20, step=5)
+    assert not fleet.cloud.live_instances
+
+
+def test_an_older_agent_is_never_made_to_remove_a_volume(fleet: ElasticFleet) -> None:
+    forgotten: list[JobDirectory] = []
+    fleet.facts = type(fleet.facts)(fleet.store, lambda _node, directory: forgotten.append(directory))
+    fleet.join("old", drivers=OLD_DRIVERS)
+    for _ in range(2):
+        deploy(fleet, service("db", "pg", "own", node="old"), volumes=["pg"])
+        fleet.delete(SHOP)
+    first, second = fleet.agents["old"].starts
+    assert (first.spec.volume_ids, first.mounts["pg"].copy.name) == (second.spec.volume_ids, "shop.primary._shared.pg")
+    unknown = JobDirectory("default", "gone.primary.db", "a-uid")
+    assert (forgotten, fleet.facts.find_stale_directories("old", [unknown])) == ([], ())
+    assert fleet.facts.find_stale_directories("a", [unknown]) == (unknown,)
+
+
+def test_an_older_agent_whose_engine_is_down_is_not_told_to_forget_a_job_either(fleet: ElasticFleet) -> None:
+    fleet.join("old", drivers=OLD_DRIVERS)
+    deploy(fleet, service("db", "own", node="old"))
+    fleet.delete(SHOP)
+    agent = fleet.agents["old"]
+    agent.inventory = replace(agent.inventory, drivers=OLD_DRIVERS[:2])
+    fleet._connect(agent)
+    assert fleet.facts.find_stale_directories("old", [JobDirectory("default", "shop.primary.db", "a-uid")]) == ()
+
+
+def test_the_upgrade_gives_running_jobs_their_existing_engine_volumes(fleet: ElasticFleet) -> None:
+    fleet.join("old", drivers=OLD_DRIVERS)
+    deploy(fleet, service("db", "pg", "own", node="old"), volumes=["pg"])
+
+    def upgrade(tx: Tx) -> None:
+        for volume in resources.list_all(tx, "volume"):
+            resources.drop_finalizers(tx, volume)
+        create_existing_volumes(tx)
+
+    fleet.write(upgrade)
+    names = [(volume.status.state, volume.status.current.name) for volume in fleet.list("volume")]
+    assert names == [("InUse", "shop.primary.db.own"), ("InUse", "shop.primary._shared.pg")]
+    assert len(fleet.agents["old"].starts) == 1
