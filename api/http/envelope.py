@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rmctl.store.auth.secrets import ValueDigest
 
 printable, quoted = model.printable, model.quoted
-MAX_LABELS = 64
+MAX_LABELS, MAX_SYSTEM_LABELS = 64, 1024
 MAX_ANNOTATION_BYTES = 256 * 1024
 DEFAULT_PROJECT = "default"
 MAX_HINT_DIRECTORIES = 3
@@ -259,11 +259,13 @@ def _string_map(metadata: Mapping[str, Any], name: str, errors: list[FieldError]
 
 
 def _label_problems(labels: Mapping[str, str]) -> Iterable[FieldError]:
-    if len(labels) > MAX_LABELS:
+    """A client can only repeat the system's labels, whose values include versions such as 26.1.5+dfsg1."""
+    count = sum(not key.startswith(SYSTEM) for key in labels)
+    if count > MAX_LABELS or len(labels) > MAX_LABELS + MAX_SYSTEM_LABELS:
         yield FieldError("metadata.labels", f"must have at most {MAX_LABELS} labels, got {len(labels)}")
+        return
     for key, value in labels.items():
-        problem = pair_problem(key, value)
-        if problem is not None and not (key.startswith(SYSTEM) and value == "*"):
+        if (problem := pair_problem(key, "" if key.startswith(SYSTEM) else value)) is not None:
             yield FieldError(f"metadata.labels.{printable(key)}", problem)
 
 

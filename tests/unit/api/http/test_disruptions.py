@@ -158,6 +158,17 @@ def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) ->
     assert (annotate("a", "note"), annotate("b")) == ([], [])
 
 
+@pytest.mark.parametrize(
+    "labels", [{"rmctl/driver.container": "26.1.5+dfsg1"}, {f"rmctl/cap.c{number}": "1" for number in range(70)}]
+)
+def test_a_node_can_be_declared_lost_whatever_labels_its_agent_has_reported(site: Site, labels: dict) -> None:
+    site.run(a_job_entry(), "a")
+    site.served.store.write(lambda tx: resources.replace(tx, resources.get(tx, Ref("node", "a")), labels=labels))
+    body = {"metadata": {"annotations": {"rmctl/lost": "2026-01-01T00:00:00Z"}}}
+    response = site.client.patch(f"{API}/nodes/a", json=body, headers={"Content-Type": "application/merge-patch+json"})
+    assert response.status_code == 200, response.text
+
+
 def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(site: Site) -> None:
     site.run(a_job_entry(count=2), "ab", free="c")
     assert site.drain("a", **FORCE)["warnings"] == []
