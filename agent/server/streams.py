@@ -24,6 +24,8 @@ from rmctl.agent.volumes.operations import CopyOperations
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.stream_calls import AgentCall, Disconnected, attach
 from rmctl.resources import streams
+from rmctl.resources.records import copy_requests
+from rmctl.resources.records.copy_requests import VolumeStream
 from rmctl.resources.records.effect import UNSUPPORTED
 from rmctl.resources.streams import Exit, Frame, Malformed, StreamError, StreamRequest
 
@@ -34,7 +36,7 @@ HANDLERS: Mapping[type[StreamRequest], Handler] = {
     streams.Write: copying.write,
     streams.Connect: tunnel.connect,
 }
-Request = StreamRequest | wire.VolumeStream
+Request = StreamRequest | VolumeStream
 Dial = Callable[[], Awaitable[aio.Channel]]
 
 log = structlog.get_logger()
@@ -57,9 +59,9 @@ class StreamDispatcher:
 
     def open(self, opened: wire.OpenStream) -> Outcome:
         try:
-            request = opened.volume if opened.HasField("volume") else streams.parse_request(json.loads(opened.request))
-        except Malformed as error:  # the server has accepted it, so it is newer than this agent
-            return Rejected(UNSUPPORTED, error.message)
+            request = _parse(opened)
+        except (Malformed, ValueError) as error:  # the server has accepted it, so it is newer than this agent
+            return Rejected(UNSUPPORTED, error.message if isinstance(error, Malformed) else str(error))
         self._scopes[opened.ticket] = anyio.CancelScope()
         self._tasks.start_soon(partial(supervised, self._attach, opened, request, recover=_abandon))
         return Applied()
@@ -91,9 +93,14 @@ class StreamDispatcher:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(_receive, call, stream)
             tasks.start_soon(call.ping, opened.ping_seconds or streams.PING_SECONDS)
-            handler = self._copies.serve if isinstance(request, wire.VolumeStream) else HANDLERS[type(request)]
+            handler = self._copies.serve if isinstance(request, VolumeStream) else HANDLERS[type(request)]
             status = await _handle(handler, stream, request)
             await call.write(streams.status_frame(status).encode())
+
+
+def _parse(opened: wire.OpenStream) -> Request:
+    request = copy_requests.parse(json.loads(opened.volume)) if opened.volume else None
+    return request if isinstance(request, VolumeStream) else streams.parse_request(json.loads(opened.request))
 
 
 async def _handle(handler: Handler, stream: Stream, request: Request) -> Exit | StreamError:

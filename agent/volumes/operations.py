@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -22,11 +23,19 @@ from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.agent.tasks import supervised
 from rmctl.agent.volumes import archives, restic, rsync
 from rmctl.agent.volumes.helper import Failed, Helper, Helpers
-from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.copies import STATES, ref_from_wire
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
-from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CopyRef, Snapshot
-from rmctl.resources.records.effect import INVALID_SPEC, UNSUPPORTED
+from rmctl.resources.records import copy_requests
+from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, Snapshot
+from rmctl.resources.records.copy_requests import (
+    BackUp,
+    CopyRequest,
+    FillCopy,
+    RemoveCopy,
+    Repository,
+    SetCopy,
+    VolumeStream,
+)
+from rmctl.resources.records.effect import UNSUPPORTED
 from rmctl.resources.streams import StreamError
 
 LIST_INTERVAL_SECONDS = 60.0
@@ -97,102 +106,100 @@ class CopyOperations:
         async with self._using(name), self._helpers.open(name) as helper:
             self._copies.note(name, size_bytes=await helper.measure())
 
-    async def execute(self, effect: str, command: wire.CopyCommand) -> Outcome:
+    async def execute(self, effect: str, document: str) -> Outcome:
         """Commands for the same copy take effect in the order of their arrival."""
         try:
-            ref = ref_from_wire(command.copy)
+            request = copy_requests.parse(json.loads(document))
         except ValueError as error:
-            return Rejected(INVALID_SPEC, str(error))
-        async with self._queues.setdefault(ref.name, anyio.Lock(fast_acquire=True)):
-            if command.WhichOneof("action") not in ("fill", "back_up"):
-                return await _outcome(self._change(ref, command))
-            operation = self._operations.get(ref.name)
+            return Rejected(UNSUPPORTED, f"{error}; upgrade this agent")
+        name = request.copy.name
+        async with self._queues.setdefault(name, anyio.Lock(fast_acquire=True)):
+            if not isinstance(request, FillCopy | BackUp):
+                return await _outcome(self._change(request))
+            operation = self._operations.get(name)
             if operation is None or operation.effect != effect:
-                if command.HasField("fill"):
-                    await self._interrupt(ref.name)
-                operation = self._operations[ref.name] = Operation(effect)
-                work = partial(self._operate, operation, ref, command)
+                if isinstance(request, FillCopy):
+                    await self._interrupt(name)
+                operation = self._operations[name] = Operation(effect)
+                work = partial(self._operate, operation, request)
                 self._tasks.start_soon(partial(supervised, work, recover=partial(_fail, operation)))
         with anyio.move_on_after(RESULT_WAIT_SECONDS):
             await operation.ended.wait()
-        if isinstance(operation.outcome, Deferred) and self._operations.get(ref.name) is operation:
-            del self._operations[ref.name]
+        if isinstance(operation.outcome, Deferred) and self._operations.get(name) is operation:
+            del self._operations[name]
         return operation.outcome or Deferred("copying the data", POLL_SECONDS)
 
-    async def _change(self, ref: CopyRef, command: wire.CopyCommand) -> None:
+    async def _change(self, request: CopyRequest) -> None:
+        name = request.copy.name
         await self._refresh()
-        if command.HasField("remove") and command.remove.only_if in ("", "unopened", "sealed"):
-            self._copies.check_removable(ref.name, command.remove.only_if)
-            await self._interrupt(ref.name)
-            await self._copies.remove(ref.name, command.remove.only_if)
-            self._operations.pop(ref.name, None)
-        elif command.set.state in ("sealed", "current", "retired"):
-            await self._interrupt(ref.name)
-            await self._copies.set_state(ref, STATES[command.set.state])
-            for user in self._copies.list_users(ref.name) if command.set.state == "retired" else ():
-                await self._supervisor.supersede(user.request.instance)
-        else:
-            raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
+        match request:
+            case RemoveCopy(only_if="" | "unopened" | "sealed" as only_if):
+                self._copies.check_removable(name, only_if)
+                await self._interrupt(name)
+                await self._copies.remove(name, only_if)
+                self._operations.pop(name, None)
+            case SetCopy(state="sealed" | "current" | "retired" as state):
+                await self._interrupt(name)
+                await self._copies.set_state(request.copy, state)
+                for user in self._copies.list_users(name) if state == "retired" else ():
+                    await self._supervisor.supersede(user.request.instance)
+            case _:
+                raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
 
-    async def _operate(self, operation: Operation, ref: CopyRef, command: wire.CopyCommand) -> None:
-        async def work() -> Snapshot | None:
-            async with self._using(ref.name):
-                await self._refresh()
-                if command.HasField("fill"):
-                    return await self._fill(operation.effect, ref, command.fill, command.repository)
-                async with self._open_repository(command.repository, ref.name) as helper:
-                    self._copies.note(ref.name, size_bytes=await helper.measure())
-                    instance = self._supervisor.find(command.back_up.dump_instance)
-                    return await restic.back_up(helper, command.back_up, instance, partial(self._copies.note, ref.name))
-
-        operation.outcome = await _outcome(_without_retries(work()))
-        self._copies.note(ref.name)
+    async def _operate(self, operation: Operation, request: FillCopy | BackUp) -> None:
+        work = self._fill(operation.effect, request) if isinstance(request, FillCopy) else self._back_up(request)
+        operation.outcome = await _outcome(_without_retries(work))
+        self._copies.note(request.copy.name)
         operation.ended.set()
 
-    async def _fill(
-        self, effect: str, ref: CopyRef, request: wire.FillCopy, repository: wire.Repository
-    ) -> Snapshot | None:
-        async with self._copies.lock(ref.name):
-            await self._copies.create(ref)
-            if request.snapshot or request.pull:
-                await self._copies.update(ref.name, state="filling")
-        snapshot, size = None, None if request.pull else 0
-        if request.snapshot:
-            async with self._open_repository(repository, ref.name, filling=True) as helper:
-                self._report_progress(helper, ref.name, "wchar")
-                snapshot = await restic.get_snapshot(helper, request.snapshot)
-                await restic.restore(helper, snapshot)
-                size = await helper.measure()
-        elif request.pull:
-            async with self._helpers.open(ref.name, writable=True, tool=RSYNC) as helper:
-                self._report_progress(helper, ref.name, "rchar" if request.final else "wchar")
-                if request.size_bytes:
-                    await helper.require_space(request.size_bytes)
-                async with self._connect(PULL_TICKET + effect) as call:
-                    await rsync.pull(helper, call, final=request.final)
-        if request.snapshot or request.final:
-            await self._copies.update(ref.name, state="filled", size_bytes=size)
+    async def _back_up(self, request: BackUp) -> Snapshot:
+        name, instance = request.copy.name, self._supervisor.find(request.dump_instance)
+        async with self._using(name), self._open_repository(request.repository, name) as helper:
+            self._copies.note(name, size_bytes=await helper.measure())
+            return await restic.back_up(helper, request, instance, partial(self._copies.note, name))
+
+    async def _fill(self, effect: str, request: FillCopy) -> Snapshot | None:
+        name, snapshot, size = request.copy.name, None, None if request.source else 0
+        async with self._using(name):
+            async with self._copies.lock(name):
+                await self._copies.create(request.copy)
+                if request.snapshot or request.source:
+                    await self._copies.update(name, state="filling")
+            if request.repository is not None:
+                async with self._open_repository(request.repository, name, filling=True) as helper:
+                    self._report_progress(helper, name, "wchar")
+                    snapshot = await restic.get_snapshot(helper, request.snapshot)
+                    await restic.restore(helper, snapshot)
+                    size = await helper.measure()
+            elif request.source:
+                async with self._helpers.open(name, writable=True, tool=RSYNC) as helper:
+                    self._report_progress(helper, name, "rchar" if request.final else "wchar")
+                    if request.size_bytes:
+                        await helper.require_space(request.size_bytes)
+                    async with self._connect(PULL_TICKET + effect) as call:
+                        await rsync.pull(helper, call, final=request.final)
+            if request.snapshot or request.final:
+                await self._copies.update(name, state="filled", size_bytes=size)
         return snapshot
 
-    async def serve(self, stream: Stream, request: wire.VolumeStream) -> None:
+    async def serve(self, stream: Stream, request: VolumeStream) -> None:
         """Raises StreamError."""
         try:
-            async with self._using("" if request.HasField("repository") else request.copy.name):
-                await self._refresh()
+            async with self._using(request.copy.name):
                 await self._serve(stream, request)
         except JobRejected as rejection:
             raise StreamError(500, "VolumeFailed", rejection.detail) from None
         except (CopyBusy, EngineError, OSError) as error:
             raise StreamError(rsync.UNAVAILABLE, "ServiceUnavailable", str(error)) from None
 
-    async def _serve(self, stream: Stream, request: wire.VolumeStream) -> None:
+    async def _serve(self, stream: Stream, request: VolumeStream) -> None:
         name = request.copy.name
         match request.action:
-            case "history":
+            case "history" if request.repository:
                 async with self._open_repository(request.repository) as helper:
                     for snapshot in await restic.list_snapshots(helper):
                         await stream.send(f"{snapshot.encode()}\n".encode())
-            case "export" if request.snapshot:
+            case "export" if request.repository:
                 async with self._open_repository(request.repository) as helper:
                     await restic.export(helper, await restic.get_snapshot(helper, request.snapshot), stream.send)
             case "export":
@@ -230,7 +237,7 @@ class CopyOperations:
             self._copies.note(name)
 
     def _open_repository(
-        self, repository: wire.Repository, copy: str = "", *, filling: bool = False
+        self, repository: Repository, copy: str = "", *, filling: bool = False
     ) -> AbstractAsyncContextManager[Helper]:
         return restic.open_repository(self._helpers, repository, self._supervisor.authorize_path, copy, filling=filling)
 
@@ -248,6 +255,7 @@ class CopyOperations:
         self._work[scope] = name, released
         try:
             with scope:
+                await self._refresh()
                 yield
         finally:
             del self._work[scope]

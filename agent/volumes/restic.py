@@ -15,8 +15,8 @@ from rmctl.agent.jobs import exec as commands
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.volumes import archives
 from rmctl.agent.volumes.helper import MAX_ERROR_BYTES, Failed, Helper, Helpers, Write, summarize
-from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.copies import GOOD_TAG, NOT_RESTORABLE, RESTIC, Snapshot, check_repository
+from rmctl.resources.records.copy_requests import BackUp, Repository
 from rmctl.resources.streams import Channel, Exec
 
 VARIABLES = {
@@ -55,7 +55,7 @@ Note = Callable[[int], None]
 
 @asynccontextmanager
 async def open_repository(
-    helpers: Helpers, repository: wire.Repository, share: Callable[[str], str], copy: str = "", *, filling: bool = False
+    helpers: Helpers, repository: Repository, share: Callable[[str], str], copy: str = "", *, filling: bool = False
 ) -> AsyncIterator[Helper]:
     """Yield a helper whose restic uses the repository. `share` authorizes and resolves a path on the node."""
     try:
@@ -64,11 +64,11 @@ async def open_repository(
         raise Failed(str(error)) from None
     scheme = "" if url.startswith("/") else url.partition(":")[0]
     variables = VARIABLES[""] | VARIABLES[scheme]
-    if missing := [key for key in variables if not repository.secrets.get(key)]:
+    if missing := [key for key in variables if not repository.values.get(key)]:
         raise Failed(f"the backup secret has no {' or '.join(missing)}, which {url} requires")
     binds = [] if scheme else [f"{share(url)}:/repository:{'rw' if copy and not filling else 'ro'}"]
     async with helpers.open(copy, writable=filling, tool=RESTIC, binds=binds, online=bool(scheme)) as helper:
-        helper.env = {variable: repository.secrets[key] for key, variable in variables.items()}
+        helper.env = {variable: repository.values[key] for key, variable in variables.items()}
         helper.env["RESTIC_REPOSITORY"] = url if scheme else "/repository"
         if scheme == "sftp":
             await helper.run("configure ssh", SET_UP_SSH)
@@ -78,7 +78,7 @@ async def open_repository(
             raise Failed(re.sub(r"(?<![\w/])/repository", lambda _: url, failure.detail)) from None
 
 
-async def back_up(helper: Helper, request: wire.BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
+async def back_up(helper: Helper, request: BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
     """Take a backup, with the dump command running in `instance`. A failure after that is only a warning."""
     created = await helper.run("open the repository", PREPARE, stall_seconds=OPEN_SECONDS)
     if request.prepare_only:  # this changes nothing, but fails if another program holds a lock
@@ -99,7 +99,7 @@ async def back_up(helper: Helper, request: wire.BackUp, instance: JobInstance | 
     return snapshot
 
 
-async def _save(helper: Helper, request: wire.BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
+async def _save(helper: Helper, request: BackUp, instance: JobInstance | None, note: Note) -> Snapshot:
     """restic saves a snapshot even if a file or the dump fails, so it is tagged as good only afterwards."""
     kind = "files" if not request.dump_command else "tar" if request.tar else "dump"
     options: tuple[str, ...] = (
@@ -131,7 +131,7 @@ async def _save(helper: Helper, request: wire.BackUp, instance: JobInstance | No
 class _Dump:
     """Runs a dump command, and checks its outcome before restic sees the end of its input."""
 
-    def __init__(self, request: wire.BackUp, instance: JobInstance | None) -> None:
+    def __init__(self, request: BackUp, instance: JobInstance | None) -> None:
         self._request, self._instance = request, instance
         self._errors = self._head = self._tail = b""
         self.size_bytes = 0
@@ -140,7 +140,7 @@ class _Dump:
         self._write, program = write, self._request.dump_command[0]
         if self._instance is None or not self._instance.facts.alive:
             raise Failed(f"cannot run the dump command {program}: its job is no longer running")
-        ended = await commands.run(self._instance, Exec(tuple(self._request.dump_command)), self)
+        ended = await commands.run(self._instance, Exec(self._request.dump_command), self)
         if code := ended.code or ended.signal:
             errors = summarize(self._instance.mask.apply(self._errors))
             raise Failed(f"the dump command {program} exited with {code}" + (errors and f": {errors}"))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
 
-from rmctl.api.agents.volume_messages import copy_command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import copies_from_wire, mounts_to_wire
 from rmctl.api.proto.slots import batch_to_wire, outputs_from_wire, progress_from_wire
@@ -48,6 +48,7 @@ from rmctl.resources.kinds.job_entry import Container, Probe, container_port, ho
 from rmctl.resources.kinds.job_gang import gang_variables
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import JobKey, capability_problem, label_problem
+from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
@@ -306,7 +307,7 @@ def command_to_wire(command: Command) -> wire.Command:
         case ForgetJob(project=project, job=job, job_uid=uid):
             message.forget.folder.CopyFrom(wire.JobFolder(project=project, job=job, job_uid=uid))
         case CopyCommand():
-            message.copy.CopyFrom(copy_command_to_wire(command))
+            message.copy = json.dumps(copy_requests.to_document(command.request))
         case ExecJob():
             message.exec.instance_id = command.instance
             message.exec.argv.extend(command.argv)

@@ -16,12 +16,12 @@ from anyio import to_thread
 from grpc import aio
 
 from rmctl.api.agents.join import INVALID_CREDENTIAL
-from rmctl.api.agents.volume_messages import volume_stream_to_wire
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.stream_calls import PULL_TICKET, SERVICE, AgentCall, Disconnected, RateLimit, attach
 from rmctl.controllers.providers.agent_commands import CloseStream, OpenStream
-from rmctl.controllers.providers.volume_commands import FillCopy, VolumeStream, request_of
+from rmctl.resources.records import copy_requests
 from rmctl.resources.records.copies import CopyRef
+from rmctl.resources.records.copy_requests import FillCopy, VolumeStream
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
 from rmctl.resources.streams import PING_SECONDS, StreamError, StreamRequest, request_document, status_frame
 from rmctl.store import effects
@@ -73,7 +73,7 @@ class Switchboard:
         """Yield the agent's call, or the reason why there is none. `folder` is the job's project, name and UID."""
         key = f"{self._store.server}/{secrets.token_urlsafe()}"
         ticket = self._tickets[key] = _Ticket(node)
-        volume = request if isinstance(request, VolumeStream) else None
+        volume = json.dumps(copy_requests.to_document(request)) if isinstance(request, VolumeStream) else ""
         document = json.dumps({} if isinstance(request, VolumeStream) else request_document(request))
         effect = f"stream:{secrets.token_hex()}"
         command = OpenStream(effect, key, instance, *folder, document, self.ping_seconds, volume=volume)
@@ -138,7 +138,7 @@ class Switchboard:
             record = effects.find(tx, uid, key)
         if record is None or record.final or (record.kind, record.target) != (FillCopy.__name__, node):
             return None
-        request = request_of(record)
+        request = copy_requests.parse(record.request)
         return request if isinstance(request, FillCopy) and request.source else None
 
     def _look_up(self, key: str, credential: str) -> tuple[str | None, str]:
@@ -168,7 +168,7 @@ def stream_command_to_wire(command: OpenStream | CloseStream) -> wire.Command:
         folder=wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid),
         request=command.request,
         ping_seconds=command.ping_seconds,
-        volume=None if command.volume is None else volume_stream_to_wire(command.volume),
+        volume=command.volume,
     )
     return wire.Command(effect_id=command.effect, open_stream=opened)
 

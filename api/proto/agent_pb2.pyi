@@ -1163,6 +1163,10 @@ class Command(_message.Message):
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
+    copy: _builtins.str
+    """A request for a volume's copy, in JSON; see resources/records/copy_requests.py. A fill or backup is DEFERRED until
+    it has ended, and then `position` holds its snapshot. A move's target attaches with the ticket `pull:EFFECT_ID`.
+    """
     @_builtins.property
     def start(self) -> Global___Start: ...
     @_builtins.property
@@ -1199,8 +1203,6 @@ class Command(_message.Message):
     def open_stream(self) -> Global___OpenStream: ...
     @_builtins.property
     def close_stream(self) -> Global___CloseStream: ...
-    @_builtins.property
-    def copy(self) -> Global___CopyCommand: ...
     def __init__(
         self,
         *,
@@ -1222,7 +1224,7 @@ class Command(_message.Message):
         check: Global___Start | None = ...,
         open_stream: Global___OpenStream | None = ...,
         close_stream: Global___CloseStream | None = ...,
-        copy: Global___CopyCommand | None = ...,
+        copy: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -2254,12 +2256,10 @@ class OpenStream(_message.Message):
     request: _builtins.str
     """The client's request, in JSON."""
     ping_seconds: _builtins.float
+    volume: _builtins.str
+    """A VolumeStream in JSON. If set, `request` is an empty object, which older agents reject."""
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
-    @_builtins.property
-    def volume(self) -> Global___VolumeStream:
-        """If set, `request` is an empty object, which older agents reject."""
-
     def __init__(
         self,
         *,
@@ -2268,9 +2268,9 @@ class OpenStream(_message.Message):
         folder: Global___JobFolder | None = ...,
         request: _builtins.str = ...,
         ping_seconds: _builtins.float = ...,
-        volume: Global___VolumeStream | None = ...,
+        volume: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "instance_id", b"instance_id", "ping_seconds", b"ping_seconds", "request", b"request", "ticket", b"ticket", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
@@ -2975,245 +2975,3 @@ class Mount(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Mount: _TypeAlias = Mount  # noqa: Y015
-
-@_typing.final
-class CopyCommand(_message.Message):
-    """A fill or backup runs in the background. Its result is DEFERRED until it has ended, and then its `position` holds the
-    snapshot, if there is one, in JSON. The other actions first cancel a running fill or backup.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    COPY_FIELD_NUMBER: _builtins.int
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    FILL_FIELD_NUMBER: _builtins.int
-    SET_FIELD_NUMBER: _builtins.int
-    BACK_UP_FIELD_NUMBER: _builtins.int
-    REMOVE_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def copy(self) -> Global___CopyRef: ...
-    @_builtins.property
-    def repository(self) -> Global___Repository: ...
-    @_builtins.property
-    def fill(self) -> Global___FillCopy: ...
-    @_builtins.property
-    def set(self) -> Global___SetCopy: ...
-    @_builtins.property
-    def back_up(self) -> Global___BackUp: ...
-    @_builtins.property
-    def remove(self) -> Global___RemoveCopy: ...
-    def __init__(
-        self,
-        *,
-        copy: Global___CopyRef | None = ...,
-        repository: Global___Repository | None = ...,
-        fill: Global___FillCopy | None = ...,
-        set: Global___SetCopy | None = ...,
-        back_up: Global___BackUp | None = ...,
-        remove: Global___RemoveCopy | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "back_up", b"back_up", "copy", b"copy", "fill", b"fill", "remove", b"remove", "repository", b"repository", "set", b"set"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "back_up", b"back_up", "copy", b"copy", "fill", b"fill", "remove", b"remove", "repository", b"repository", "set", b"set"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["fill", "set", "back_up", "remove"]  # noqa: Y015
-    _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
-
-Global___CopyCommand: _TypeAlias = CopyCommand  # noqa: Y015
-
-@_typing.final
-class Repository(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class SecretsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    URL_FIELD_NUMBER: _builtins.int
-    SECRETS_FIELD_NUMBER: _builtins.int
-    url: _builtins.str
-    @_builtins.property
-    def secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """password; accessKey and secretKey for S3; sshKey and knownHosts for SFTP."""
-
-    def __init__(
-        self,
-        *,
-        url: _builtins.str = ...,
-        secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["secrets", b"secrets", "url", b"url"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Repository: _TypeAlias = Repository  # noqa: Y015
-
-@_typing.final
-class FillCopy(_message.Message):
-    """Rejected if a job has ever opened the copy."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    PULL_FIELD_NUMBER: _builtins.int
-    FINAL_FIELD_NUMBER: _builtins.int
-    SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    snapshot: _builtins.str
-    """The ID of the snapshot to restore, or `latest`."""
-    pull: _builtins.bool
-    """Run rsync against the source of a move. The agent calls Streams/Attach with the ticket `pull:EFFECT_ID`."""
-    final: _builtins.bool
-    """The copy is filled afterwards. A pull compares checksums, and requires a sealed source."""
-    size_bytes: _builtins.int
-    """Rejected unless the node has this much free space, plus 10%."""
-    def __init__(
-        self,
-        *,
-        snapshot: _builtins.str = ...,
-        pull: _builtins.bool = ...,
-        final: _builtins.bool = ...,
-        size_bytes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["final", b"final", "pull", b"pull", "size_bytes", b"size_bytes", "snapshot", b"snapshot"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FillCopy: _TypeAlias = FillCopy  # noqa: Y015
-
-@_typing.final
-class SetCopy(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    STATE_FIELD_NUMBER: _builtins.int
-    state: _builtins.str
-    """sealed, current or retired. Sealing is deferred while the copy is open. Retiring it stops its users."""
-    def __init__(
-        self,
-        *,
-        state: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetCopy: _TypeAlias = SetCopy  # noqa: Y015
-
-@_typing.final
-class BackUp(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    HOST_FIELD_NUMBER: _builtins.int
-    KEEP_FIELD_NUMBER: _builtins.int
-    DUMP_INSTANCE_FIELD_NUMBER: _builtins.int
-    DUMP_COMMAND_FIELD_NUMBER: _builtins.int
-    TAR_FIELD_NUMBER: _builtins.int
-    MAINTAIN_FIELD_NUMBER: _builtins.int
-    PREPARE_ONLY_FIELD_NUMBER: _builtins.int
-    host: _builtins.str
-    dump_instance: _builtins.str
-    """If set, the output of `dump_command` in this instance is saved instead of the files."""
-    tar: _builtins.bool
-    """The output is a tar archive of the volume."""
-    maintain: _builtins.bool
-    """Also drop incomplete snapshots, prune, and check a part of the data."""
-    prepare_only: _builtins.bool
-    """Only open or create the repository, and maintain it. The resulting snapshot has no ID."""
-    @_builtins.property
-    def keep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Options for `restic forget`. If there are none, all snapshots are kept."""
-
-    @_builtins.property
-    def dump_command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    def __init__(
-        self,
-        *,
-        host: _builtins.str = ...,
-        keep: _abc.Iterable[_builtins.str] | None = ...,
-        dump_instance: _builtins.str = ...,
-        dump_command: _abc.Iterable[_builtins.str] | None = ...,
-        tar: _builtins.bool = ...,
-        maintain: _builtins.bool = ...,
-        prepare_only: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dump_command", b"dump_command", "dump_instance", b"dump_instance", "host", b"host", "keep", b"keep", "maintain", b"maintain", "prepare_only", b"prepare_only", "tar", b"tar"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___BackUp: _TypeAlias = BackUp  # noqa: Y015
-
-@_typing.final
-class RemoveCopy(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ONLY_IF_FIELD_NUMBER: _builtins.int
-    only_if: _builtins.str
-    """Empty, unopened or sealed."""
-    def __init__(
-        self,
-        *,
-        only_if: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_if", b"only_if"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RemoveCopy: _TypeAlias = RemoveCopy  # noqa: Y015
-
-@_typing.final
-class VolumeStream(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ACTION_FIELD_NUMBER: _builtins.int
-    COPY_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    action: _builtins.str
-    """export, import, history, or for the source of a move, send or sendSealed."""
-    snapshot: _builtins.str
-    """Export this snapshot instead of the copy."""
-    @_builtins.property
-    def copy(self) -> Global___CopyRef: ...
-    @_builtins.property
-    def repository(self) -> Global___Repository: ...
-    def __init__(
-        self,
-        *,
-        action: _builtins.str = ...,
-        copy: Global___CopyRef | None = ...,
-        snapshot: _builtins.str = ...,
-        repository: Global___Repository | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "repository", b"repository"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "copy", b"copy", "repository", b"repository", "snapshot", b"snapshot"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___VolumeStream: _TypeAlias = VolumeStream  # noqa: Y015

@@ -7,7 +7,7 @@ from typing import get_args
 
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MAX_PROBLEM_LENGTH
-from rmctl.resources.records.copies import ENGINE_NAME, CopyRef, CopyReport, CopyState, Mount
+from rmctl.resources.records.copies import CopyRef, CopyReport, CopyState, Mount
 
 STATES: Mapping[str, CopyState] = {state: state for state in get_args(CopyState)}
 
@@ -18,11 +18,7 @@ def ref_to_wire(copy: CopyRef) -> wire.CopyRef:
 
 def ref_from_wire(message: wire.CopyRef) -> CopyRef:
     """Raises ValueError with the field name."""
-    for field in ("name", "project", "volume", "id"):
-        value = getattr(message, field)
-        if (value or field == "name") and not ENGINE_NAME.fullmatch(value):
-            raise ValueError(f"copy.{field}: expected at most 255 letters, digits, `.`, `_` or `-`, got {value[:64]!r}")
-    return CopyRef(message.name, message.project, message.volume, message.id)
+    return CopyRef(message.name or "(none)", message.project, message.volume, message.id).checked()
 
 
 def mounts_to_wire(mounts: Mapping[str, Mount]) -> dict[str, wire.Mount]:

@@ -22,7 +22,7 @@ from typing import Literal
 from pydantic.alias_generators import to_camel
 
 from rmctl.controllers.providers.slot_commands import SlotCommand
-from rmctl.controllers.providers.volume_commands import CopyCommand, VolumeStream
+from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import Container
@@ -233,7 +233,7 @@ class OpenStream:
     request: str = field(repr=False)
     ping_seconds: float
     fingerprint: str = ""
-    volume: VolumeStream | None = None
+    volume: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True)

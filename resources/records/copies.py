@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Literal, NamedTuple
 
 VOLUMES_DRIVER, RESTIC, RSYNC = "volumes", "restic", "rsync"
@@ -35,6 +35,14 @@ class CopyRef:
     volume: str = ""
     id: str = ""
 
+    def checked(self) -> CopyRef:
+        """Raises ValueError with the field name. A name becomes part of a path and of a mount."""
+        for name, value in vars(self).items():
+            if value and not ENGINE_NAME.fullmatch(value):
+                allowed = "at most 255 letters, digits, `.`, `_` or `-`"
+                raise ValueError(f"copy.{name}: expected {allowed}, got {value[:64]!r}")
+        return self
+
 
 @dataclass(frozen=True)
 class Mount:
@@ -58,14 +66,6 @@ class CopyReport:
     """The progress of the running fill or backup."""
     problem: str = ""
     """Why the import into it failed."""
-
-
-@dataclass(frozen=True)
-class Access:
-    """A restic repository, and the values of its secret."""
-
-    url: str
-    secrets: dict[str, str] = field(repr=False)
 
 
 @dataclass(frozen=True)

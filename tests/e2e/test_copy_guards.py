@@ -10,8 +10,9 @@ from itertools import count
 import pytest
 
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
-from rmctl.controllers.providers.volume_commands import CopyCommand, CopyRequest, FillCopy, RemoveCopy, SetCopy
+from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.resources.records.copies import COPY_NOT_SEALED, COPY_OPENED, COPY_UNAVAILABLE, CopyRef, Mount
+from rmctl.resources.records.copy_requests import CopyRequest, FillCopy, RemoveCopy, SetCopy
 from rmctl.resources.records.effect import ApplyResult
 from tests.support import container_engine
 from tests.support.agent_world import World

@@ -23,8 +23,9 @@ from rmctl.controllers.providers.agent_commands import (
     StopJob,
     WriteFiles,
 )
-from rmctl.controllers.providers.volume_commands import BackUp, CopyCommand, FillCopy
+from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
+from rmctl.resources.records.copy_requests import BackUp, FillCopy
 from rmctl.resources.records.effect import (
     INVALID_SPEC,
     NO_IMAGE,

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.controllers.providers.volume_commands import BackUp, CopyRequest, FillCopy, RemoveCopy, SetCopy
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import (
     COPY_MISSING,
@@ -22,6 +21,7 @@ from rmctl.resources.records.copies import (
     CopyState,
     Snapshot,
 )
+from rmctl.resources.records.copy_requests import BackUp, CopyRequest, FillCopy, RemoveCopy, SetCopy
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 
 COPY_DRIVERS = (Driver(VOLUMES_DRIVER), Driver(RESTIC), Driver(RSYNC))

@@ -34,12 +34,12 @@ from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
 from rmctl.api.stream_calls import AgentCall, RateLimit
 from rmctl.controllers.providers.agent_driver import DISCONNECTED, ENDED
-from rmctl.controllers.providers.volume_commands import VolumeStream
 from rmctl.resources import commands, streams
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.copy_requests import VolumeStream
 from rmctl.resources.records.effect import UNSUPPORTED, Deferred, Rejected, Unknown
 from rmctl.resources.streams import Connect, Exec, Malformed, Read, StreamError, StreamRequest, Write
 from rmctl.resources.validation import parse

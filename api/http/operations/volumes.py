@@ -16,7 +16,7 @@ from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import volume_requests
 from rmctl.controllers.fleet.volumes import copy_ref, list_users
-from rmctl.controllers.providers.volume_commands import Repository, Secrets, VolumeStream, resolve
+from rmctl.controllers.providers.volume_commands import Secrets, with_secrets
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
@@ -26,6 +26,7 @@ from rmctl.resources.kinds.volume import Action, Volume
 from rmctl.resources.model import Bool, Frozen, Text, quoted
 from rmctl.resources.names import VOLUME_RULE, Ref, volume_name
 from rmctl.resources.records.copies import ENGINE_NAME, RESTIC, CopyRef
+from rmctl.resources.records.copy_requests import Repository, VolumeStream
 from rmctl.resources.records.effect import Rejected
 from rmctl.resources.validation import parse
 from rmctl.store import nodes, resources
@@ -119,7 +120,7 @@ def locate(tx: Tx, ref: Ref, wanted: DataRequest, secrets: Secrets | None) -> tu
     if wanted.action == "history" or (wanted.action == "export" and wanted.snapshot):
         if volume.spec.backup is None or volume.repository is None:
             raise conflict(ref, "it has no backups: set spec.backup", hint="rmctl explain volume.spec.backup")
-        access = resolve(Repository(volume.repository, volume.spec.backup.secret), ref.project, secrets)
+        access = with_secrets(Repository(volume.repository, volume.spec.backup.secret), ref.project, secrets)
         if isinstance(access, Rejected):
             raise conflict(ref, access.error)
         stream = VolumeStream(wanted.action, CopyRef("", ref.project, ref.name), wanted.snapshot or "", access)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes import TIME_DIGITS, copy_ref, new_id, old_engine_name
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
-from rmctl.controllers.providers.volume_commands import RemoveCopy, SetCopy
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy
 from rmctl.resources.model import updated
 from rmctl.resources.records.copies import CopyReport
+from rmctl.resources.records.copy_requests import RemoveCopy, SetCopy
 
 RETRY_SECONDS = 5.0
 

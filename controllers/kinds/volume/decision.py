@@ -7,15 +7,14 @@ from typing import Any
 
 from rmctl.controllers.fleet.volumes import Site
 from rmctl.controllers.kinds.volume.view import VolumeView
-from rmctl.controllers.providers import volume_commands
 from rmctl.controllers.providers.agent_commands import pull_request
 from rmctl.controllers.providers.agent_driver import PULL
-from rmctl.controllers.providers.volume_commands import CopyRequest
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, ForgetEffects
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Copy, Volume, VolumeStatus
 from rmctl.resources.model import updated
+from rmctl.resources.records.copy_requests import CopyRequest, to_document
 from rmctl.resources.records.effect import CANCELLED, PULL_REFUSED, Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
@@ -60,9 +59,12 @@ class DecisionBuilder(Builder[VolumeStatus]):
         open_keys = [*(other.key for other in records.values() if not other.final), *(new.key for new in self.effects)]
         if any(name.startswith(f"{copy.id}/") for name in open_keys):
             return builder, None
-        if isinstance(request, Job):
-            return builder.adding(effects=(Effect(PULL, key, "agents", pull_request(request), copy.node),)), None
-        return builder.adding(effects=(volume_commands.effect(key, copy.node, request),)), None
+        kind, body = (
+            (PULL, pull_request(request))
+            if isinstance(request, Job)
+            else (type(request).__name__, to_document(request))
+        )
+        return builder.adding(effects=(Effect(kind, key, "agents", body, copy.node),)), None
 
     def decision(self) -> Decision:
         """Cancel the commands that are no longer wanted, and forget those that have ended, so that keys can recur."""

@@ -12,13 +12,13 @@ from typing import Any, get_args
 from rmctl.controllers.fleet.volumes import copy_ref, new_id
 from rmctl.controllers.kinds.volume import copies
 from rmctl.controllers.kinds.volume.decision import DecisionBuilder
-from rmctl.controllers.providers.volume_commands import BackUp, FillCopy, Repository, SetCopy
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Backup, Copy, Operation, OperationPhase
 from rmctl.resources.model import updated
 from rmctl.resources.records.copies import Snapshot
+from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, SetCopy
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed

@@ -16,9 +16,9 @@ from rmctl.api.http.resources.deletion_checks import check_node_unused, check_vo
 from rmctl.controllers.fleet import volume_requests
 from rmctl.controllers.fleet.volume_requests import VolumeRefused
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
-from rmctl.controllers.providers.volume_commands import BackUp, FillCopy
 from rmctl.resources.kinds.volume import Action, Operation, VolumeStatus
 from rmctl.resources.records.copies import CopyRef, Snapshot
+from rmctl.resources.records.copy_requests import BackUp, FillCopy
 from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred, Rejected
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
