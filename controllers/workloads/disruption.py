@@ -97,8 +97,16 @@ def may_disrupt(job: Job, siblings: Sequence[Job], request: Request, budget: Bud
     group = co_located(job, siblings) if request.cause == "move" else []
     moving = {job.uid, *(member.uid for member in group)}
     others = [sibling for sibling in siblings if sibling.uid not in moving]
-    verdicts = [_evaluate(member, others, request, budget) for member in (job, *group)]
+    verdicts = [_evaluate(member, others, request, budget) for member in (job, *group) if not _is_ahead(member, job)]
     return next((verdict for verdict in verdicts if isinstance(verdict, Wait)), verdicts[0])
+
+
+def _is_ahead(member: Job, job: Job) -> bool:
+    """Return True if a job of the same replica has gone to another node, where it cannot start until `job` follows."""
+    is_elsewhere = job.status.node is not None and member.status.node not in (None, job.status.node)
+    return (
+        is_elsewhere and member.spec.shares_replica and job.status.shares_replica and member.status.phase == "starting"
+    )
 
 
 def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:

@@ -114,7 +114,8 @@ def follow_users(builder: DecisionBuilder) -> DecisionBuilder:
 def _give_up(builder: DecisionBuilder, copy: Copy, *, is_wanted: bool, is_wanted_elsewhere: bool) -> DecisionBuilder:
     """Let go of a copy that was never created, or of scoped data that its users have had to leave behind."""
     site, starts = builder.site(copy), builder.view.starts
-    if not (copy.created or is_wanted):
+    may_be_starting = bool(builder.view.claim) and not is_wanted_elsewhere  # an old spec's start can be on its way
+    if not (copy.created or is_wanted or may_be_starting):
         is_known = site.connected and (site.has_reported or site.is_old)
         if is_known and all(start.state == "rejected" for start in starts):
             return builder.without_copy(copy)

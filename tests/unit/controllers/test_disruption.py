@@ -95,6 +95,15 @@ def test_co_located_jobs_move_together():
     assert verdict(web, [*co_located, *backups], MOVE) == ("LastReady", "ch.backup.db")
 
 
+@pytest.mark.parametrize(("node", "expected"), [("a", ("RunningToCompletion", "ch.primary.init")), ("b", Proceed())])
+def test_a_run_that_waits_for_its_replica_on_the_target_does_not_block_the_move(node, expected):
+    web = a_peer("ch.primary.web", spec={"coLocateWith": ["init"], "network": "private"}, node="a", shares_replica=True)
+    spec = {"runToCompletion": True, "network": "private"}
+    assert (
+        verdict(web, [a_peer("ch.primary.init", ready=False, spec=spec, phase="starting", node=node)], MOVE) == expected
+    )
+
+
 def test_a_node_service_takes_turns_but_does_not_wait_for_a_node_that_is_down_or_leaving():
     def job_on(node, **status):
         return a_peer(f"ch.primary.{node}", spec={"nodeService": True}, **status)
