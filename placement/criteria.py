@@ -65,15 +65,15 @@ def _scales(levels: tuple[Level, ...]) -> tuple[tuple[str, int], ...]:
 def violations(request: Request, node: NodeView) -> tuple[str, ...]:
     """Return the resilience flags (sameNode, sameAz, sameCloud) that placing the job on this node would violate.
 
-    The flags keep a backup replica away from its primary, so the result is empty for any other job.
+    The flags keep a bundle's two replicas apart.
     """
-    if request.role != "backup":
+    if not any(request.forbid):
         return ()
     return find_violated_flags(request, node.name, node.zone, node.cloud)
 
 
 def find_violated_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
-    """Return the resilience flags that a backup replica would violate on this node, in this zone and cloud.
+    """Return the resilience flags that the job would violate on this node, in this zone and cloud.
 
     `name` is the node's name, or None for an instance that has not been launched yet.
     """
@@ -87,7 +87,7 @@ def find_violated_flags(request: Request, name: str | None, zone: str, cloud: st
 
 
 def resilience(request: Request, node: NodeView, context: PlanContext) -> int:
-    """Prefer nodes that are unlikely to fail together with the job's primary replica or its sibling jobs.
+    """Prefer nodes that are unlikely to fail together with the job's other replica or its sibling jobs.
 
     Each violated resilience flag costs a third of the score. Siblings on the same node cost up to another third.
     """

@@ -26,6 +26,8 @@ class Gang(NamedTuple):
     """The value of the domain label that all the members' nodes share, or None if the gang is not in one domain."""
     plan: Plan | None = None
     """The plan for the member that does not fit or, if all of them fit, for the first member."""
+    fitting: int = 0
+    """If a member does not fit, the number of members before it."""
 
 
 def gang(
@@ -123,7 +125,7 @@ def _place_anywhere(
 def misfit(placed: int, size: int, reason: str, plan: Plan) -> Gang:
     """Return the result for a gang of which only `placed` members fit."""
     prefix = f"{placed} of {size} members fit; for the next member, " if placed else ""
-    return Gang((), prefix + reason, plan=plan)
+    return Gang((), prefix + reason, plan=plan, fitting=placed)
 
 
 def member_request(request: Request, number: int) -> Request:

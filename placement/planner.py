@@ -148,10 +148,10 @@ class Cascade:
     def solve(self) -> Placed | Provision | None:
         """Return the node to use or the instance to launch, or None if the request is unschedulable.
 
-        The job's reservations are tried before the tiers. For a backup replica, the search first looks for an option
+        The job's reservations are tried before the tiers. With two replicas, the search first looks for an option
         that violates no resilience flags, and accepts violations only if there is none.
         """
-        if self.request.role == "backup" and any(self.request.forbid):
+        if any(self.request.forbid):
             result = self._use_reservation(compliant=True) or self._try_tiers(compliant=True)
             if result is not None:
                 return result

@@ -75,7 +75,7 @@ def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewM
     zones = _allowed_zones(request, context, tier.zones if shape.zones is None else shape.zones)
     if zones is None:
         return None
-    if request.role != "backup":
+    if not any(request.forbid):
         return NewMachine(shape, zones, ())
     best = tuple(zone for zone in zones if not request.forbid.may_share_zone(zone, tier.kind)) or zones
     return NewMachine(shape, best, find_violated_flags(request, None, best[0] if best else "", tier.kind))

@@ -22,17 +22,17 @@ SparePreference = Literal["avoid", "prefer", "any"]
 
 
 class Forbid(NamedTuple):
-    """The primary replica's failure domains, which the backup replica avoids if possible."""
+    """The other replica's failure domains, which the job avoids if possible."""
 
     nodes: frozenset[str] = frozenset()
     zones: frozenset[str] = frozenset()
-    """Includes "" if any of the primary's nodes has an unknown zone."""
+    """Includes "" if any of its nodes has an unknown zone."""
     clouds: frozenset[str] = frozenset()
     zone_clouds: frozenset[str] = frozenset()
     """The clouds that `zones` belong to."""
 
     def may_share_zone(self, zone: str, cloud: str) -> bool:
-        """Return True if a node in this zone and cloud might be in the same zone as the primary replica.
+        """Return True if a node in this zone and cloud might be in the same zone as the other replica.
 
         If either zone is unknown, it is assumed to match every zone in the same cloud.
         """

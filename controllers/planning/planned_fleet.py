@@ -11,6 +11,7 @@ from rmctl.controllers.scheduling.turn import Contender
 from rmctl.placement import FleetView, NodeView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import LaunchRequest
 
 Advice = tuple[str, tuple[str, ...], tuple[str, ...]]
@@ -54,6 +55,8 @@ class PlannedFleet:
     """The nominations of each pool that the plan has touched, including those that the plan would add."""
     advice: tuple[int, object, Advice] | None = None
     """Cached advice for the last unschedulable job, as (view revision, cache key, advice)."""
+    gang_nodes: dict[Ref, str] = field(default_factory=dict)
+    """The nodes that have been chosen for the members of gangs, which are then placed one at a time."""
     further_slots: int = 0
     """The number of slots that the plan has placed for arrays, apart from each array's first."""
 

@@ -16,14 +16,15 @@ from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.planning import array_preview
 from rmctl.controllers.planning.bundle_change import BundleChange, keeps_running, read_change, release
 from rmctl.controllers.planning.dependency_preview import allocations_of, describe_waits, ended_entries
-from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, partial_gangs
+from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, choose_nodes, partial_gangs
 from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.queue_position import describe_holds, describe_position, suggest_backfill
 from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
-from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob, needs_new_instance
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
@@ -133,16 +134,15 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
             view.put_claim(claim)
     provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
     policy = provisioner.policy
-    if job.spec.gang_size is not None:
-        book_other_members(SiblingSpec(job.ref, job.spec), specs, view, policy, tx.now)
-    request, result, *_ = provisioner.assign(request, view, PLANNED, full=True)
+    me = SiblingSpec(job.ref, job.spec)
+    missing = 1 + (book_other_members(me, specs, view, policy, tx.now) if job.spec.gang_size else 0)
+    request, result, *_ = schedule([Ask(request, PLANNED)], view, provisioner, ranked=None)
     job_trace = trace_of(result, request, view, policy)
     backfill = suggest_backfill(reader, job, pool, request, view, policy)
     if position and turn is not None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
         return Explanation(job_trace.message, nodes, backfill, None, result.rejections, position)
-    is_stuck = job_trace.outcome == "unschedulable" and job.spec.gang_size is None
-    suggestions = (*backfill, *(would_fit(request, view, policy) if is_stuck else ()))
+    suggestions = (*backfill, *would_fit(request, view, policy, size=missing))
     first_step = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
     return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, first_step, result.rejections)
 
@@ -309,11 +309,14 @@ def _placed(
     may_overlap = desired.spec.migration_strategy != "stopThenStart" and not (
         desired.spec.runs_to_completion or desired.spec.co_locate_with
     )
-    assignment = _assign_elsewhere(request, view, provisioner, current_node) if may_overlap and current_node else None
-    preferred = min(allocated.values()) if other_image else None
+    result = _schedule_elsewhere(request, view, provisioner, current_node) if may_overlap and current_node else None
     turn = job_turn(reader, planned, pool, ref, desired.spec, job)
     with view.with_claims([] if turn is None or allocated else turn.held_claims()):
-        _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
+        if desired.spec.gang_size and desired.spec.rank == 0 and not allocated:
+            planned.gang_nodes |= choose_nodes([SiblingSpec(ref, desired.spec), *others], view, provisioner, reader.now)
+        preferred = min(allocated.values()) if other_image else planned.gang_nodes.get(ref)
+        result = result or schedule([Ask(request, PLANNED, preferred)], view, provisioner, ranked=None)
+    placed, machine = result.placed, result.assignments[0].machine if isinstance(result, Granted) else None
     running_warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
     if turn is not None and (waiting := check_job(reader, planned, turn, desired.spec, request, policy, placed)):
         return Preview(name, None, None, waiting.reason, waiting.outcome, tree=trace_text, warnings=running_warnings)
@@ -326,7 +329,7 @@ def _placed(
                 message = planned.launches[chosen].add(name)
                 return Preview(name, None, tier, message, "provision", tree=trace_text, machine=chosen)
             within = inside.name if inside is not None else None
-            candidates = random_candidates(result, policy.ranking)
+            candidates = random_candidates(result.plan, policy.ranking)
             node_view = view.node(chosen)
             image = desired.spec.image or ""
             pulls = image if image and node_view is not None and short_reference(image) not in node_view.images else ""
@@ -334,7 +337,7 @@ def _placed(
                 name,
                 chosen,
                 tier,
-                describe_plan(result),
+                describe_plan(result.plan),
                 "restarts" if allocated else "placed",
                 tree=trace_text,
                 reservation=within,
@@ -347,7 +350,7 @@ def _placed(
                 name,
                 None,
                 None,
-                describe_plan(result) + message,
+                describe_plan(result.plan) + message,
                 would_fit=suggestions,
                 tree=trace_text,
                 missing=missing,
@@ -379,24 +382,16 @@ def _unchanged(job: Job, desired: ExpectedJob, change: BundleChange, view: Fleet
     return Preview(name, current, tier, message, "runs", reloads=files)
 
 
-def _assign_elsewhere(
-    request: Request, view: FleetView, provisioner: Provisioner, current_node: str
-) -> Assignment | None:
+def _schedule_elsewhere(
+    request: Request, view: FleetView, provisioner: Provisioner, node: str
+) -> Granted | NoFit | None:
     """Place the job's new instance on a different node, so that the old instance can keep running while it starts.
 
     Returns None if the job fits nowhere else.
     """
-    elsewhere = replace(request, excluded={**request.excluded, current_node: "it is running the old instance"})
-    assignment = provisioner.assign(elsewhere, view, PLANNED, full=True)
-    return None if assignment.placed is None else assignment
-
-
-def _assign_preferring(request: Request, view: FleetView, provisioner: Provisioner, node: str | None) -> Assignment:
-    if node is not None:
-        preferred = provisioner.assign(replace(request, pin=request.pin or node), view, PLANNED, full=True)
-        if preferred.placed is not None:
-            return preferred
-    return provisioner.assign(request, view, PLANNED, full=True)
+    elsewhere = replace(request, excluded={**request.excluded, node: "it is running the old instance"})
+    result = schedule([Ask(elsewhere, PLANNED)], view, provisioner, ranked=None)
+    return result if result.placed else None
 
 
 def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_new: bool) -> Advice:

@@ -2,37 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from operator import itemgetter
 from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.view import Fleet, service_of
 from rmctl.controllers.kinds.job.conversions import RECORDED_FIELDS, placement_request
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.scheduling import placement_requests
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, spare_of
 from rmctl.controllers.scheduling.current_catalogs import replayed_catalogs
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
-from rmctl.controllers.scheduling.provisioner import with_closed_tiers
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, schedule
 from rmctl.controllers.scheduling.settings import changes
-from rmctl.placement import Amounts, Claim, FleetView, NodeView, in_order, plan
+from rmctl.placement import Amounts, Claim, FleetView, NodeView, in_order
 from rmctl.placement.explain.trace import Summary, summary
+from rmctl.placement.request import NO_FORBID
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import Needs, NodeServiceSpec
-from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import LaunchBackoff
-from rmctl.resources.version import VERSION
+from rmctl.resources.version import VERSION, is_older
 from rmctl.store import events, history
 from rmctl.store.capacity import placement_log
 from rmctl.store.db.transaction import Tx
 
 DECISIONS = ("PlacementDecision", "PlacementFailed")
+PRIMARY_AVOIDS_BACKUP_SINCE = "0.3.0"
 
 
 @dataclass(frozen=True)
@@ -79,25 +82,35 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         view.put_claim(_uncommitted_claim(claim))
     for name in inputs["without"]:
         view.drop_claim(name)
-    other_jobs = [_job(ref, other) for ref, other in jobs.items() if ref != record.ref]
-    siblings = tuple(
-        Sibling(sibling.ref, SiblingSpec.of(sibling))
-        for sibling in other_jobs
-        if sibling.spec.bundle == job.spec.bundle and sibling.project == job.project and not job.spec.node_service
+    bundle = [
+        _job(ref, other)
+        for ref, other in jobs.items()
+        if (ref.project, other["spec"]["bundle"]) == (job.project, job.spec.bundle)
+        and (ref == job.ref or not job.spec.node_service)
+    ]
+    members = {job.name: inputs, **inputs.get("members", {})}
+    asks = sorted(
+        (_ask(each, bundle, members[each.name], inputs, view) for each in bundle if each.name in members),
+        key=itemgetter(0),
     )
-    recorded = JobStatus.model_validate(inputs["status"])
-    status = job.status.model_copy(update={name: getattr(recorded, name) for name in RECORDED_FIELDS})
-    request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
-    request = replace(request, pin=inputs.get("pin"))
-    spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
     launch_backoffs = tuple(LaunchBackoff(**backoff) for backoff in inputs.get("soldOut", ()))
     catalogs = replayed_catalogs(tx, job.spec.pool, inputs)
     if catalogs is None:
         return Replay(None, decided, {}, "the catalog that it used is no longer retained")
     supply = Supply(catalogs, launch_backoffs, inputs.get("spent", 0.0))
-    policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
-    policy = with_closed_tiers(policy, inputs.get("closedTiers", {}))
-    replayed = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
+    deleted_at = 0.0 if "deletionTimestamp" in pool["metadata"] else None
+    stored = Pool(
+        Ref("pool", job.spec.pool),
+        "",
+        0,
+        0,
+        PoolSpec.model_validate(pool["spec"]),
+        PoolStatus(),
+        deletion_timestamp=deleted_at,
+    )
+    provisioner = Provisioner(stored, fleet.scheduling, supply, inputs.get("closedTiers", {}))
+    result = schedule([ask for _, ask in asks], view, provisioner, seed=inputs["seed"], ranked=None)
+    replayed = summary(result.plan, provisioner.policy.ranking).to_dict()
     is_reworded = inputs.get("version") != VERSION and _without_wording(replayed) == _without_wording(decided)
     equal = replayed == decided or is_reworded
     changed = "" if equal else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
@@ -107,6 +120,21 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
 
 
 KINDS = ("job", "node", "pool")
+
+
+def _ask(
+    job: Job, bundle: Sequence[Job], own: Mapping[str, Any], inputs: Mapping[str, Any], view: FleetView
+) -> tuple[int, Ask]:
+    """Rebuild the ask of a job, or of a member of its gang, from its `own` inputs. Return it after the job's rank."""
+    siblings = tuple(Sibling(other.ref, SiblingSpec.of(other)) for other in bundle if other is not job)
+    recorded = JobStatus.model_validate(own["status"])
+    status = job.status.model_copy(update={name: getattr(recorded, name) for name in RECORDED_FIELDS})
+    request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
+    if job.spec.role == "primary" and is_older(inputs.get("version", "0"), PRIMARY_AVOIDS_BACKUP_SINCE):
+        request = replace(request, forbid=NO_FORBID)
+    return job.spec.rank, Ask(
+        replace(request, **own.get("overrides", {}) | {"pin": own.get("pin")}), job.uid, own.get("prefer")
+    )
 
 
 def _without_wording(result: Document) -> Document:

@@ -300,13 +300,13 @@ def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:
 
 
 def _forbid(spec: JobSpec, siblings: Sequence[SiblingSpec], fleet: FleetView) -> Forbid:
-    """Return the primary replica's nodes, zones and clouds that the job must avoid."""
-    primaries = [sibling.owner for sibling in siblings if sibling.spec.role == "primary"]
-    if not primaries:
+    """Return the other replica's nodes, zones and clouds that the job must avoid. Only backups carry the rules."""
+    others = [sibling for sibling in siblings if sibling.spec.role != spec.role]
+    if not others:
         return NO_FORBID
-    names = {name for owner in primaries for name in fleet.nodes_of(owner)}
+    names = {name for other in others for name in fleet.nodes_of(other.owner)}
     nodes = [node for name in sorted(names) if (node := fleet.node(name)) is not None]
-    flags = spec.forbid
+    flags = spec.forbid if spec.role == "backup" else others[0].spec.forbid
     zoned = nodes if flags.same_az == "forbid" else []
     return Forbid(
         nodes=frozenset(names) if flags.same_node == "forbid" else frozenset(),

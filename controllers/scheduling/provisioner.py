@@ -1,13 +1,13 @@
 """Finds capacity for a request, either on an existing node or by planning the launch of a new instance.
 
-Pending jobs, moves, updates and spares all use a `Provisioner`. `why`, `plan` and drains use it for predictions.
+Jobs use it through `schedule`. Spares and reservations use it directly.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -20,8 +20,6 @@ from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, place, plan
 from rmctl.placement.claims import granted_devices
-from rmctl.placement.explain.trace import describe_plan
-from rmctl.placement.gang import Gang, book_member, misfit, place_all
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
@@ -37,17 +35,6 @@ class Assignment(NamedTuple):
     """None if the request is unschedulable."""
     machine: LaunchRequest | None = None
     """The instance to launch, if `placed` refers to a new node."""
-
-
-class GangAssignment(NamedTuple):
-    gang: Gang
-    machines: tuple[LaunchRequest, ...] = ()
-    """The instances to launch for the members that fit on no existing node."""
-
-    @property
-    def placed(self) -> Placed | None:
-        """The first member's placement, or None if the gang is unschedulable."""
-        return next(iter(self.gang.members), None)
 
 
 @dataclass(frozen=True)
@@ -106,28 +93,6 @@ class Provisioner:
                 return Assignment(request, result, outcome)
             case _:
                 return Assignment(request, result)
-
-    def assign_gang(
-        self, requests: Sequence[Request], fleet: FleetView, identities: Sequence[str], *, seed: int | None = None
-    ) -> GangAssignment:
-        """Find a node or plan a new instance for every request, or for none. `identities` are as in `assign`."""
-        existing = place_all(requests, fleet, self.policy, seed=seed)
-        if existing.members or not (self.policy.provisioning and any(tier.elastic for tier in self.policy.tiers)):
-            return GangAssignment(existing)
-        provisioner, scratch = self, fleet.copy()
-        members, plans, machines = [], [], []
-        for number, (request, identity) in enumerate(zip(requests, identities, strict=True)):
-            _, result, placed, machine = provisioner.assign(request, scratch, identity, seed=seed, first=1)
-            if placed is None:
-                return GangAssignment(misfit(number, len(requests), describe_plan(result), result))
-            if machine is not None:
-                scratch.put_node(node_of(machine))
-                provisioner = provisioner.after(machine)
-                machines.append(machine)
-            book_member(scratch, request, placed, number)
-            members.append(placed)
-            plans.append(result)
-        return GangAssignment(Gang(tuple(members), plan=plans[0]), tuple(machines))
 
     def launch(self, provision: Provision, identity: str, fields: Mapping[str, Any] | None = None) -> LaunchRequest:
         """Plan the instance for a Provision, in the first available location. `fields` are added to the node's spec."""

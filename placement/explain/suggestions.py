@@ -15,6 +15,7 @@ from rmctl.placement.devices.matching import Ask, selector_text
 from rmctl.placement.devices.topology import WHOLE
 from rmctl.placement.filters import Rejection, first_rejection, list_rejections
 from rmctl.placement.fleet import FleetView
+from rmctl.placement.gang import gang
 from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.policy import PoolPolicy, TierPolicy
 from rmctl.placement.provisioning import shape_rejection
@@ -59,10 +60,10 @@ class Suggestion(NamedTuple):
     command: str | None = None
 
 
-def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[Suggestion, ...]:
+def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int = 1) -> tuple[Suggestion, ...]:
     """Suggest up to five changes that would each make the job schedulable, least disruptive first.
 
-    The result is empty if the job already fits, or if no small change would help.
+    The result is empty if the job already fits, or if no small change would help. For a gang, `size` members must fit.
     """
     fleet = fleet.copy()  # trials modify this copy temporarily, so they all share one index
     if policy.archived or not isinstance(place(request, fleet, policy).outcome, Unschedulable):
@@ -73,7 +74,7 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[S
         confirmed = (
             suggestion
             for trial in islice(proposals(study), MAX_TRIALS_PER_KIND)
-            if (suggestion := confirm_trial(trial))
+            if (suggestion := confirm_trial(trial, size))
         )
         suggestions.extend(islice(confirmed, limit))
     return tuple(suggestions[:MAX_SUGGESTIONS])
@@ -87,12 +88,14 @@ def diagnose_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> 
     )
 
 
-def confirm_trial(trial: SuggestionTrial) -> Suggestion | None:
+def confirm_trial(trial: SuggestionTrial, size: int = 1) -> Suggestion | None:
     """Return the trial's suggestion if the change makes the job schedulable."""
     with trial.fleet as fleet:
         result = place(trial.request, fleet, trial.policy).outcome
-    if isinstance(result, Unschedulable):
-        return None
+        if isinstance(result, Unschedulable) or (
+            size > 1 and not gang(trial.request, fleet, trial.policy, size=size).members
+        ):
+            return None
     text, command = trial.suggestion
     return Suggestion(
         f"{text} (it would run on {describe_placement(result)})" if trial.include_placement else text, command

@@ -66,7 +66,7 @@ def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, ind
         request.exclusive,
         request.spare,
         request.images,
-        request.forbid[1:] if request.role == "backup" else None,
+        request.forbid[1:],
         request.same_zone,
         frozenset(zones for _, zones in context.zones),
         request.want is not None,

@@ -15,7 +15,7 @@ def reference_place(world, request):
     if world.policy.archived:
         return ("no", "the pool is archived"), {}
     nodes = [node for node in world.nodes if node.pool == request.pool]
-    limits = [True, False] if request.role == "backup" and any(request.forbid) else [False]
+    limits = [True, False] if any(request.forbid) else [False]
     for compliant in limits:
         result = in_reservation(world, request, nodes, compliant) or cascade(world, request, nodes, compliant)
         if result is not None:
@@ -118,7 +118,7 @@ def shares_zone(request, zone, cloud):
 
 
 def flags(request, name, zone, cloud):
-    if request.role != "backup":
+    if not any(request.forbid):
         return ()
     violations = []
     if name in request.forbid.nodes:
@@ -283,7 +283,7 @@ def machine_of(world, request, nodes, tier, compliant):
         if any(shape.labels.get(k) is None or v not in ("*", shape.labels[k]) for k, v in request.labels.items()):
             continue
         violations = ()
-        if request.role == "backup" and (request.forbid.zones or request.forbid.clouds):
+        if request.forbid.zones or request.forbid.clouds:
             free = [zone for zone in zones if not shares_zone(request, zone, tier.kind)]
             violations = flags(request, None, (free or zones or [None])[0], tier.kind)
             zones = free or zones

@@ -12,8 +12,8 @@ from rmctl.controllers.scheduling import placement_requests
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
-from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.kinds.job import Job
@@ -88,16 +88,18 @@ class _Search:
         if provisioner is None:
             return MoveTarget(None, missing_pool(job.spec.pool, "bundle"))
         limited, allocation = provisioner.for_job(job, job.status, self.now), f"drain/{job.uid}"
-        request, result, placed, machine = limited.assign(self._request(job), self.fleet, allocation)
-        if machine is not None:
-            self.launched[machine.node] = describe_plan(result)
-            self.fleet.put_node(node_of(machine))
-            self.provisioners[job.spec.pool] = provisioner.after(machine)
-        if placed is not None:
+        result = schedule([Ask(self._request(job), allocation)], self.fleet, limited)
+        request = result.request
+        if isinstance(result, Granted):
+            if (machine := result.assignments[0].machine) is not None:
+                self.launched[machine.node] = describe_plan(result.plan)
+                self.fleet.put_node(node_of(machine))
+                self.provisioners[job.spec.pool] = provisioner.after(machine)
+            placed = result.placed
             self.planned.append(allocation)
             self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
             return MoveTarget(self.launched.get(placed.node, placed.node))
-        reason = describe_plan(result) + launch_blocked_clause(request, self.fleet, limited.policy)
+        reason = result.describe(self.fleet, limited.policy)
         if known is not None and known == _no_target(reason, known.would_fit):
             return known
         if self.suggestions_computed == MAX_SUGGESTIONS_PER_RECONCILE:

@@ -53,14 +53,16 @@ def placement_request(
         fleet,
         ever_ran=status.ever_ran,
         excluded={**dict.fromkeys(view.unconnected, messages.NOT_CONNECTED), **refused, **avoided, **lost},
-        second_chance=_second_chances(status, view, refusals, now) - lost.keys(),
+        second_chance=_second_chances(job, status, view, refusals, now) - lost.keys(),
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view),
     )
     return changed(request, resumes=True) if status.resuming and request.pin is not None else request
 
 
-def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal], now: float | None) -> frozenset[str]:
+def _second_chances(
+    job: Job, status: JobStatus, view: JobView, refusals: Sequence[Refusal], now: float | None
+) -> frozenset[str]:
     """Return the excluded nodes that may still be used if no other node fits.
 
     The node on which the job failed is the preferred fallback. A cloud instance that was launched for the job and
@@ -77,7 +79,8 @@ def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal
         fallbacks |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
     if status.excluded_cause == "refused":
         fallbacks |= (avoided & {launch.node for launch in status.launches}) - refused
-    return fallbacks
+    is_gang = job.spec.gang_size is not None  # it cannot afford to avoid a node for a transient reason
+    return fallbacks | (avoided - {refusal.node for refusal in status.refusals} if is_gang else frozenset())
 
 
 def _data_of_group(job: Job, view: JobView) -> str | None:

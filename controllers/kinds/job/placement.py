@@ -14,14 +14,13 @@ from rmctl.controllers.kinds.job import (
     queueing,
     reservation_wait,
     running,
+    scheduling,
     shared_node,
     volumes,
 )
 from rmctl.controllers.kinds.job.conversions import (
-    RECORDED_FIELDS,
     allocation_for,
     placement_event,
-    placement_request,
     reservation_of,
     with_placement,
 )
@@ -33,23 +32,19 @@ from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
-from rmctl.controllers.messages import counted, missing_pool, starting_over
-from rmctl.controllers.scheduling import current_catalogs
-from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
+from rmctl.controllers.messages import missing_pool, starting_over
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import (
-    CONTAINER,
     FleetView,
     PoolPolicy,
     Provision,
     Request,
     Unschedulable,
-    driver_label,
     place,
     plan,
 )
-from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
-from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
@@ -62,7 +57,6 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED
 from rmctl.resources.values import changed
-from rmctl.resources.version import VERSION
 
 AGENT_POLL_SECONDS = 1.0
 """How often a job checks for connected agents after a server start."""
@@ -264,48 +258,40 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         return report_conflicts(builder)
     builder = launches.charge(_without_lost_data(builder))
     view, status = builder.view, builder.status
-    unlimited = view.provisioner(pool)
-    provisioner = unlimited.for_job(builder.job, status, builder.now)
-    policy = provisioner.policy
-    departure = colocation.plan_departure(builder, policy)
+    provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
+    departure = colocation.plan_departure(builder, provisioner.policy)
     left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
     without = [*(allocation.id for allocation in builder.ended_allocations), *left_behind]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
-        request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
-        attempt = queueing.place(
-            builder, [request], fleet, policy, lambda: _assign(builder, provisioner, request, fleet)
-        )
-        if attempt.verdict is not None:
-            return report_verdict(builder, attempt.verdict)
-        assignment, held = attempt.assignment, attempt.held
-        payload = summary(assignment.plan, policy.ranking).to_dict()
-        payload["drawn"] = list(random_candidates(assignment.plan, policy.ranking))
-        payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
-        payload["replay"] |= {} if assignment.request.pin is None else {"pin": assignment.request.pin}
-        payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
-        if held:
-            payload["replay"]["ahead"] = [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held]
-        if not isinstance(result := assignment.plan.outcome, Unschedulable):
-            failure = None
-        elif _is_over_limit(builder, request, fleet, unlimited.policy):
-            failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
-        else:
-            notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
-            rejection = _pin_rejection(request, fleet, policy)
-            problem = _describe_pin(builder, request, rejection) or _lacks_engines(builder, fleet, policy)
-            message = str(payload["sentence"])
-            if assignment.plan.nodes and _never_fits(builder, pool):
-                message = messages.with_never_fits(message)
-            failure = _Failure(
-                result.code,
-                "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
-                problem or f"{message}{notes}{launch_blocked_clause(request, fleet, policy)}",
-                _needs_program(builder, request, fleet, unlimited.policy),
-                rejection,
-                result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
-            )
-    return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
+        candidate = scheduling.Candidate(builder, _preferred_node(builder))
+        result, _, payload, verdict = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
+        if verdict is not None:
+            return report_verdict(builder, verdict)
+        if isinstance(result, NoFit):
+            return _not_placed(builder, payload, _diagnose(builder, result, fleet, provisioner))
+    return _placed(builder, result, payload)
+
+
+def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisioner: Provisioner) -> _Failure:
+    request, outcome, policy, pool = no_fit.request, no_fit.plan.outcome, provisioner.policy, provisioner.pool
+    assert isinstance(outcome, Unschedulable)
+    unlimited, limit = (
+        builder.view.provisioner(pool).policy,
+        hourly_limit(builder.job, builder.status, pool, builder.now),
+    )
+    if limit and isinstance(place(request, fleet, unlimited).outcome, Provision):
+        return _Failure(outcome.code, "ProvisionedTooOften", limit)
+    rejection, has_nodes = _pin_rejection(request, fleet, policy), bool(no_fit.plan.nodes)
+    reason = messages.with_never_fits(no_fit.reason) if has_nodes and _never_fits(builder, pool) else no_fit.reason
+    return _Failure(
+        outcome.code,
+        "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
+        _describe_pin(builder, request, rejection) or no_fit.describe(fleet, policy, reason),
+        _needs_program(builder, request, fleet, unlimited),
+        rejection,
+        outcome.code == NO_CAPACITY and not (has_nodes or any(tier.elastic for tier in policy.tiers)),
+    )
 
 
 def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:
@@ -314,14 +300,6 @@ def _never_fits(builder: DecisionBuilder, pool: Pool) -> bool:
     return (
         view.turn is not None and pool.spec.elastic_tier is None and not (view.unconnected or builder.status.refusals)
     )
-
-
-def _assign(builder: DecisionBuilder, provisioner: Provisioner, request: Request, fleet: FleetView) -> Assignment:
-    if request.pin is None and (preferred := _preferred_node(builder)):
-        pinned = changed(request, pin=preferred)
-        request = pinned if plan(pinned, fleet, provisioner.policy).placed else request
-    identity = launches.identity(builder, builder.status.attempt)
-    return provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
 
 
 def report_conflicts(builder: DecisionBuilder) -> DecisionBuilder:
@@ -369,14 +347,6 @@ def _preferred_node(builder: DecisionBuilder) -> str | None:
         if launches.has_reported_devices(builder, allocation)
     )
     return next(booted, builder.status.next_node)
-
-
-def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView, unlimited: PoolPolicy) -> bool:
-    """Return True if `machinesPerJobPerHour` is the only thing that prevents a launch."""
-    pool = builder.view.pool
-    if pool is None or not hourly_limit(builder.job, builder.status, pool, builder.now):
-        return False
-    return isinstance(place(request, fleet, unlimited).outcome, Provision)
 
 
 def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -431,20 +401,6 @@ def _describe_data(job: Job) -> str:
     return f"its {'volume' if len(names) == 1 else 'volumes'} {', '.join(names)}"
 
 
-def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Return a suggested fix if the job needs a container engine but no node has one, or an empty string.
-
-    Pools with an elastic tier are skipped, because the tier reports its own reason.
-    """
-    if builder.job.spec.image is None or any(tier.elastic for tier in policy.tiers):
-        return ""
-    nodes = fleet.index(builder.job.spec.pool).members.values()
-    if not nodes or any(node.label(driver_label(CONTAINER)) is not None for node in nodes):
-        return ""
-    remedy = "install Docker or Podman on a node and enable its socket"
-    return f"no node can run containers ({counted(len(nodes), 'node')}): {remedy}"
-
-
 def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
     """Return True if the pool's spending limit is the only thing that prevents a launch."""
     budgets = policy.budgets if policy.provisioning else ()
@@ -464,33 +420,9 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
     return fits and not any(rejection.filter in TRANSIENT_FILTERS for rejection in result.rejections)
 
 
-def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
-    """Return what `controllers/planning/replay.py` needs, besides the logs, to reproduce this decision."""
-    settings = builder.view.scheduling.to_document()
-    unset = None if builder.status.resuming else {"resuming"}
-    recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
-    return {
-        "version": VERSION,
-        "seed": builder.facts.seed,
-        "now": builder.now,
-        **builder.facts.seen,
-        **({"scheduling": settings} if settings else {}),
-        **({"unheard": len(builder.view.unconnected)} if builder.view.unconnected else {}),
-        **(
-            {"soldOut": [entry.__dict__ for entry in builder.view.supply.launch_backoffs]}
-            if builder.view.supply.launch_backoffs
-            else {}
-        ),
-        **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
-        **current_catalogs.replay_inputs(builder.view.supply.catalogs),
-        "status": {name: value for name, value in recorded.items() if value != []},
-    }
-
-
-def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[str, object]) -> DecisionBuilder:
+def _placed(builder: DecisionBuilder, granted: Granted, payload: Mapping[str, object]) -> DecisionBuilder:
     """Allocate the capacity and issue the start command in one decision."""
-    placement, request, builder = assignment.placed, assignment.request, launches.record(builder, assignment)
-    assert placement is not None
+    placement, request, builder = granted.placed, granted.request, launches.record(builder, granted.assignments[0])
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
     allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
+from dataclasses import replace
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.scheduling.conversions import claim_of
-from rmctl.controllers.scheduling.provisioner import Assignment, GangAssignment
 from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued
 from rmctl.controllers.scheduling.turn import TooLarge, total_demand
 from rmctl.placement import Claim, FleetView, Placed, PoolPolicy, Request
@@ -18,32 +16,6 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.progress import QUEUED
-
-A = TypeVar("A", Assignment, GangAssignment)
-
-
-@dataclass(frozen=True)
-class Attempt(Generic[A]):
-    """The result of placing a job or a gang under the rules of the queue."""
-
-    assignment: A
-    held: Sequence[Claim]
-    """The claims of other jobs that `assignment` took into account."""
-    verdict: QueueStatus | TooLarge | None = None
-    """Why the queue holds the job back, or None if `assignment` stands."""
-
-
-def place(
-    builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, assign: Callable[[], A]
-) -> Attempt[A]:
-    """Call `assign` with the capacity that is held for other jobs set aside. A gang has one request per member."""
-    held = held_claims(builder)
-    with holding(builder, fleet):
-        assignment = assign()
-    verdict = _check(builder, requests, fleet, policy, assignment.placed)
-    if verdict is None and held and assignment.placed is None and (unheld := assign()).placed is None:
-        return Attempt(unheld, ())  # it never fits, so do not blame capacity that is held for others
-    return Attempt(assignment, held, verdict)
 
 
 def held_claims(builder: DecisionBuilder) -> list[Claim]:
@@ -65,7 +37,7 @@ def holding(builder: DecisionBuilder, fleet: FleetView) -> AbstractContextManage
     return nullcontext(fleet) if builder.view.turn is None else fleet.with_claims(held_claims(builder))
 
 
-def _check(
+def check(
     builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, placed: Placed | None
 ) -> QueueStatus | TooLarge | None:
     """Return None if the placer's result stands, and otherwise why the job waits."""

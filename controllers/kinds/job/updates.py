@@ -17,11 +17,11 @@ from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.messages import refused_start
+from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.placement import PROCESS, Placed, Provision, Unschedulable, driver_label, place
-from rmctl.placement.explain.explanation import launch_blocked_clause
-from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
+from rmctl.placement import PROCESS, driver_label
+from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, JobSpec, Refusal
@@ -290,25 +290,20 @@ def _find_node(
     assert allocation is not None
     lacking = _exclusions(refusals)
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
-    policy = view.provisioner(view.pool).policy
+    provisioner = view.provisioner(view.pool)
     lacks_program = any(refusal.node == allocation.node and not refusal.image for refusal in refusals)
     followers = _allocations_of_followers(builder, allocation.node, lacks_program=lacks_program)
     leaving = [*_allocations_being_replaced(builder), *followers]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
-        pinned = changed(request, pin=request.pin or preferred or allocation.node)
-        result = place(pinned, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
-        if not result.placed:
-            result = place(request, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
-        launches = launch_blocked_clause(request, fleet, policy) if isinstance(result.outcome, Unschedulable) else ""
-        placed = result.outcome if isinstance(result.outcome, Placed) else None
-        if over_limit := queueing.limit_problem(builder, request, fleet, placed):
+        result = schedule([Ask(request, job.uid, preferred or allocation.node)], fleet, provisioner, seed=facts.seed)
+        if over_limit := queueing.limit_problem(builder, request, fleet, result.placed):
             return None, over_limit
-    if isinstance(result.outcome, Placed):
-        return result.outcome.node, ""
-    if isinstance(result.outcome, Provision) and may_launch:
-        return None, ""
-    return None, str(summary(result, policy.ranking).to_dict()["sentence"]) + launches
+        if isinstance(result, NoFit):
+            return None, result.describe(fleet, provisioner.policy)
+    if result.assignments[0].machine is None:
+        return result.placed.node, ""
+    return None, "" if may_launch else describe_plan(result.plan)
 
 
 def _allocations_being_replaced(builder: DecisionBuilder) -> list[str]:

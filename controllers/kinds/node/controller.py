@@ -30,6 +30,7 @@ from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.scheduling.schedule import recovery_order
 from rmctl.controllers.workloads.service_jobs import is_present, selects
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
@@ -311,7 +312,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(builder)
     refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
     if concerns_jobs:
-        refs += sorted({allocation.owner for allocation in view.allocations})
+        refs += recovery_order(view.allocations, view.priorities)
     refs += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
     refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:

@@ -19,7 +19,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool, PoolSpec
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
@@ -68,6 +68,8 @@ class NodeView:
     """The names in `services` for which a job exists."""
     data: Sequence[NodeData] = ()
     """The data that keeps the instance from being terminated: any when it is idle, and persistent data always."""
+    priorities: Mapping[Ref, int] = field(default_factory=dict)
+    """The priority of each job on the node. Read only while the node is silent."""
 
     @property
     def pool_spec(self) -> PoolSpec | None:
@@ -112,6 +114,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         interruption=_find_interruption(node, reader),
         services=services,
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
+        priorities={} if silence is NO_SILENCE else _priorities(allocations, reader),
         data=retained_volumes.observe(node, allocations, reader),
     )
 
@@ -141,3 +144,8 @@ def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
     if INTERRUPTION_LABEL not in node.labels and (interrupted is None or interrupted.status != "True"):
         return None
     return reader.by_name(Interruption, node.name)
+
+
+def _priorities(allocations: Sequence[Allocation], reader: FleetReader) -> dict[Ref, int]:
+    owners = (reader.find(allocation.owner) for allocation in allocations)
+    return {owner.ref: owner.spec.priority for owner in owners if isinstance(owner, Job)}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.job import placement
+from rmctl.controllers.kinds.job import scheduling
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.planning.replay import Replay, replay
@@ -131,8 +131,8 @@ def test_replay_ignores_the_wording_of_other_releases_only(
 ) -> None:
     other_wording = {"sentence": "no node is big enough", "refused": {"is too small": 2}}
     with monkeypatch.context() as recording:
-        recording.setattr(placement, "VERSION", version)
-        recording.setattr(placement, "summary", lambda *args: replace(summary(*args), **other_wording))
+        recording.setattr(scheduling, "VERSION", version)
+        recording.setattr(scheduling, "summary", lambda *args: replace(summary(*args), **other_wording))
         number = decided(store, fleet, requiredCapacity=9)
     result = replayed(store, fleet, number)
     assert result.decided["refused"] != result.replayed["refused"]

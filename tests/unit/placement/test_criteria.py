@@ -116,7 +116,7 @@ FORBID = Forbid(frozenset({"a"}), frozenset({"z-a", "z-b"}), frozenset({"local-s
         ("backup", FORBID, "b", ("sameAz", "sameCloud")),
         ("backup", FORBID, "c", ("sameCloud",)),
         ("backup", Forbid(), "a", ()),
-        ("primary", FORBID, "a", ()),
+        ("primary", FORBID, "a", ("sameNode", "sameAz", "sameCloud")),
     ],
 )
 def test_violations_lists_the_anti_affinity_rules_that_a_node_breaks(role, forbid, node, flags):

@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.job.conversions import allocation_for, placement_re
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION
 from rmctl.controllers.scheduling.conversions import claim_of, node_of
+from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.placement import Request
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.task_rows import Slot, slot_instance
@@ -116,10 +117,10 @@ def _place_more(array: ArrayState, limit: int) -> None:
         for _ in range(limit):
             number = array.ledger.counts.last_slot + 1
             identity, seed = launches.identity(builder, number), builder.facts.seed + number
-            _, _, placed, machine = provisioner.assign(request, view.fleet, identity, seed=seed)
-            if placed is None:
+            result = schedule([Ask(request, identity)], view.fleet, provisioner, seed=seed)
+            if isinstance(result, NoFit):
                 break
-
+            placed, machine = result.placed, result.assignments[0].machine
             if machine is not None:
                 machines.append(AddNode(machine))
                 tentative.enter_context(view.fleet.with_node(node_of(machine)))

@@ -6,18 +6,18 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job import instances, launches, placement, queueing, ranks, running
-from rmctl.controllers.kinds.job.conversions import allocation_for, placement_event, placement_request
+from rmctl.controllers.kinds.job import instances, placement, ranks, running, scheduling
+from rmctl.controllers.kinds.job.conversions import allocation_for, placement_event
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.messages import display_name, with_never_fits
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, known_refusals
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
-from rmctl.controllers.scheduling.provisioner import GangAssignment, Provisioner
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
-from rmctl.placement import FleetView, PoolPolicy, Request
-from rmctl.placement.explain.trace import summary
+from rmctl.placement import FleetView, Request
 from rmctl.placement.nomination import fits_when_empty
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import condition
@@ -141,41 +141,27 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     )
     if builder.facts.conflicts:
         return placement.report_conflicts(_with_original_age(released))
-    with view.fleet.without(name for member in members for name in member.held) as fleet:
-        requests = [_request(member.builder, fleet) for member in members]
-        attempt = queueing.place(
-            builder,
-            requests,
-            fleet,
-            provisioner.policy,
-            lambda: _assign(builder, provisioner, fleet, members, requests),
+    without = [name for member in members for name in member.held]
+    candidates = [scheduling.Candidate(member.builder, next(iter(member.held.values()), None)) for member in members]
+    with view.fleet.without(without) as fleet:
+        result, asks, payload, verdict = scheduling.attempt(
+            candidates, provisioner, fleet, without, builder.facts.excluded
         )
-        assignment, verdict = attempt.assignment, attempt.verdict
-        is_unschedulable = verdict is None and assignment.placed is None
-        never_fits = is_unschedulable and _never_fits(builder, requests, fleet, provisioner.policy)
-        is_stuck = never_fits and _lacks_program(builder, requests, fleet, provisioner.policy)
-    if verdict is not None:
-        return placement.report_verdict(_with_original_age(released), verdict)
-    assert assignment.gang.plan is not None
-    payload = summary(assignment.gang.plan, provisioner.policy.ranking).to_dict()
-    if not assignment.gang.members:
-        is_spread = any(other.owner in requests[0].separate for other in requests[1:])
-        needs = f"needs {len(members)} separate nodes, and " if is_spread else ""
-        problem = f"its gang of {len(members)} {needs}does not fit: {assignment.gang.reason}"
-        if never_fits and (nodes := assignment.gang.plan.nodes) and not builder.status.refusals:
-            problem = with_never_fits(problem)
-            if is_spread and nodes < len(members) and pool.spec.elastic_tier is None:
-                problem = f"its gang of {len(members)} {needs}pool {pool.name} has only {nodes}"
-        return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
+        if verdict is not None:
+            return placement.report_verdict(_with_original_age(released), verdict)
+        if isinstance(result, NoFit):
+            problem, is_stuck = _diagnose(builder, result, [ask.request for ask in asks], fleet, provisioner)
+            return placement.report_no_fit(_with_original_age(released), payload, problem, stuck=is_stuck)
     allocations = [
         allocation_for(member.builder, placed, instances.wanted(member.builder.job.uid, member.builder.status))
-        for member, placed in zip(members, assignment.gang.members, strict=True)
+        for member, placed in zip(members, result.placements, strict=True)
     ]
-    event = placement_event(assignment.gang.members[0], payload)
+    event = placement_event(result.placed, payload)
     placed = gang.take_allocation(released.releasing_allocations(), allocations[0]).adding(
-        changes=map(AddNode, assignment.machines),
+        changes=(AddNode(member.machine) for member in result.assignments if member.machine is not None),
         ledger_changes=(
-            Reserve(allocation, request.labels) for allocation, request in zip(allocations, requests, strict=True)
+            Reserve(allocation, ask.request.labels, ask.request.resumes)
+            for allocation, ask in zip(allocations, asks, strict=True)
         ),
         events=(event,),
     )
@@ -183,41 +169,21 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     return running.issue_start(placed, allocations[0].node, devices, builder.status, cite=event)
 
 
-def _request(member: DecisionBuilder, fleet: FleetView) -> Request:
-    """Build a member's request. A node that rejected its start for a transient reason is still a last resort."""
-    status = member.status
-    request = placement_request(member.job, status, member.view, fleet, member.facts.excluded, now=member.now)
-    lacking = {refusal.node for refusal in status.refusals} | member.facts.excluded.keys()
-    chances = {node for node in (status.excluded_node,) if node is not None and node not in lacking}
-    return changed(request, second_chance=request.second_chance | chances)
+def _diagnose(
+    builder: DecisionBuilder, no_fit: NoFit, requests: Sequence[Request], fleet: FleetView, provisioner: Provisioner
+) -> tuple[str, bool]:
+    """Return why the gang does not fit, and whether it would fit on the nodes that have rejected its start.
 
-
-def _never_fits(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Return True if waiting for other jobs to end will not help. That is unknown until every node has reported."""
-    return not builder.view.unconnected and not fits_when_empty(requests, fleet, policy)
-
-
-def _lacks_program(builder: DecisionBuilder, requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Return True if a gang that never fits would fit on the nodes that have rejected its start."""
+    Whether waiting for other jobs to end would help is unknown until every node has reported.
+    """
+    pool, policy, size, nodes = provisioner.pool, provisioner.policy, len(requests), no_fit.plan.nodes
+    never_fits = not builder.view.unconnected and not fits_when_empty(requests, fleet, policy)
+    is_spread = any(other.owner in requests[0].separate for other in requests[1:])
+    gang_of = f"its gang of {size} " + f"needs {size} separate nodes, and " * is_spread
+    reason = f"{gang_of}does not fit: {no_fit.reason}"
+    if never_fits and nodes and not builder.status.refusals:
+        is_small = is_spread and nodes < size and pool.spec.elastic_tier is None
+        reason = f"{gang_of}pool {pool.name} has only {nodes}" if is_small else with_never_fits(reason)
     anywhere = [changed(request, excluded={}) for request in requests]
-    return bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
-
-
-def _assign(
-    builder: DecisionBuilder,
-    provisioner: Provisioner,
-    fleet: FleetView,
-    members: Sequence[Member],
-    requests: Sequence[Request],
-) -> GangAssignment:
-    """Keep the members that still hold capacity on their nodes if possible, and otherwise place the gang afresh."""
-    identities = [launches.identity(member.builder, member.builder.status.attempt) for member in members]
-    if any(member.held for member in members):
-        in_place = [
-            changed(request, pin=request.pin or next(iter(member.held.values()), None))
-            for member, request in zip(members, requests, strict=True)
-        ]
-        assignment = provisioner.assign_gang(in_place, fleet, identities, seed=builder.facts.seed)
-        if assignment.gang.members:
-            return assignment
-    return provisioner.assign_gang(requests, fleet, identities, seed=builder.facts.seed)
+    is_stuck = never_fits and bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
+    return no_fit.describe(fleet, policy, reason), is_stuck

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing
+from rmctl.controllers.kinds.job import exits, instances, launches, permits, queueing, scheduling
 from rmctl.controllers.kinds.job.conversions import (
     allocation_for,
     gpu_index,
@@ -16,12 +16,10 @@ from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
+from rmctl.controllers.scheduling.schedule import NoFit
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.workloads.expansion import run_fingerprint
-from rmctl.placement import FleetView, plan
-from rmctl.placement.explain.explanation import launch_blocked_clause
-from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, describe_plan, summary
+from rmctl.placement import plan
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import format_peers
@@ -137,16 +135,24 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:
     if blocker := colocation.colocation_blocker(builder, move.source_node):
         return blocker
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
-    with view.fleet.without(_allocations_left_behind(builder)) as fleet:
-        assignment = _assign(builder, provisioner, fleet)
-    if isinstance(assignment, str):
-        return assignment
-    placed = assignment.placed
-    assert placed is not None
+    without, excluded = _allocations_left_behind(builder), {**builder.facts.excluded, move.source_node: MOVING_AWAY}
+    with view.fleet.without(without) as fleet:
+        if (pin := placement_request(job, builder.status, view, fleet).pin) or job.spec.volumes:
+            return f"it is pinned to {pin or move.source_node}"
+        result, _, payload, _ = scheduling.attempt(
+            [_candidate(builder)], provisioner, fleet, without, excluded, is_move=True
+        )
+        if isinstance(result, NoFit):
+            rejections = plan(result.request, fleet, provisioner.policy).rejections if result.request.pin else ()
+            pinned = (f"{each.node} {each.text}" for each in rejections if each.node == result.request.pin)
+            return next(pinned, "") or result.describe(fleet, provisioner.policy)
+        if over_limit := queueing.limit_problem(builder, result.request, fleet, result.placed):
+            return over_limit
+    placed = result.placed
     instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
-    builder = launches.record(builder, assignment).adding(
-        ledger_changes=(Reserve(allocation_for(builder, placed, str(instance)), assignment.request.labels),),
-        events=(placement_event(placed, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
+    builder = launches.record(builder, result.assignments[0]).adding(
+        ledger_changes=(Reserve(allocation_for(builder, placed, str(instance)), result.request.labels),),
+        events=(placement_event(placed, payload),),
     )
     builder = move_record.with_fields(
         builder.with_status(issued=instance.attempt),
@@ -178,27 +184,15 @@ def _allocations_left_behind(builder: DecisionBuilder) -> list[str]:
     )
 
 
-def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView) -> Assignment | str:
-    source, migration = move_record.current_move(builder).source_node, move_record.migration_of(builder)
-    excluded = {**builder.facts.excluded, source: MOVING_AWAY}
-    request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
-    if request.pin is not None or builder.job.spec.volumes:
-        return f"it is pinned to {request.pin or source}"
-    if migration is not None:
-        overrides = request.override_reservation or migration.spec.override_reservation
-        request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
-    identity, seed = launches.identity(builder, builder.status.next_attempt), builder.facts.seed
-    assignment = provisioner.assign(request, fleet, identity, seed=seed, first=MAX_RANKED_IN_SUMMARY)
-    if assignment.placed is None and request.pin is not None and is_draining_node(builder, source):
-        request = changed(request, pin=None)  # leaving the node matters more than the destination
-        assignment = provisioner.assign(request, fleet, identity, seed=seed, first=MAX_RANKED_IN_SUMMARY)
-    if assignment.placed is not None:
-        return queueing.limit_problem(builder, request, fleet, assignment.placed) or assignment
-    rejections = () if request.pin is None else plan(request, fleet, provisioner.policy).rejections
-    pinned = next(
-        (f"{rejection.node} {rejection.text}" for rejection in rejections if rejection.node == request.pin), ""
-    )
-    return pinned or describe_plan(assignment.plan) + launch_blocked_clause(request, fleet, provisioner.policy)
+def _candidate(builder: DecisionBuilder) -> scheduling.Candidate:
+    """A migration may use any spare. Leaving a draining node matters more than the migration's destination."""
+    migration = move_record.migration_of(builder)
+    if migration is None:
+        return scheduling.Candidate(builder)
+    target, overrides = migration.spec.target_node_id, builder.job.spec.override_reservation
+    fields = {"override_reservation": overrides or migration.spec.override_reservation, "spare": "any"}
+    is_leaving = is_draining_node(builder, move_record.current_move(builder).source_node)
+    return scheduling.Candidate(builder, target, fields if is_leaving else {**fields, "pin": target})
 
 
 def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:

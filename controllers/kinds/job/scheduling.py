@@ -1,0 +1,109 @@
+"""Schedules a job's next instance, and records what is needed to replay the decision."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from rmctl.controllers.kinds.job import launches, queueing
+from rmctl.controllers.kinds.job.conversions import RECORDED_FIELDS, placement_request
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.scheduling import current_catalogs
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
+from rmctl.controllers.scheduling.turn import TooLarge
+from rmctl.placement import Claim, FleetView
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.values import changed
+from rmctl.resources.version import VERSION
+
+
+class Candidate(NamedTuple):
+    """A job, or a member of its gang. `overrides` holds fields of its request, and must be JSON."""
+
+    builder: DecisionBuilder
+    prefer: str | None = None
+    overrides: Document = {}  # noqa: RUF012 - never modified
+
+
+class Attempt(NamedTuple):
+    result: Granted | NoFit
+    asks: Sequence[Ask]
+    payload: Document
+    """The payload of the decision's event."""
+    verdict: QueueStatus | TooLarge | None = None
+    """Why the queue holds the job back, or None if `result` stands."""
+
+
+def attempt(
+    candidates: Sequence[Candidate],
+    provisioner: Provisioner,
+    fleet: FleetView,
+    without: Sequence[str],
+    excluded: Mapping[str, str],
+    *,
+    is_move: bool = False,
+) -> Attempt:
+    """Schedule the candidates on `fleet`, which lacks the allocations in `without`. A move bypasses the queue."""
+    builder, policy = candidates[0].builder, provisioner.policy
+    asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
+    held = [] if is_move else queueing.held_claims(builder)
+    with fleet.with_claims(held):
+        result = schedule(asks, fleet, provisioner, seed=builder.facts.seed, ranked=MAX_RANKED_IN_SUMMARY)
+    requests = [ask.request for ask in asks]
+    verdict = None if is_move else queueing.check(builder, requests, fleet, policy, result.placed)
+    if verdict is None and held and isinstance(result, NoFit):
+        unheld = schedule(asks, fleet, provisioner, seed=builder.facts.seed, ranked=MAX_RANKED_IN_SUMMARY)
+        if isinstance(unheld, NoFit):  # it never fits, so do not blame capacity that is held for others
+            result, held = unheld, []
+    first, *members = map(_member_inputs, candidates, asks)
+    replay = {
+        **_fleet_inputs(builder, provisioner, held),
+        **first,
+        "without": list(without),
+        "excluded": dict(excluded),
+    }
+    payload = summary(result.plan, policy.ranking).to_dict()
+    payload["drawn"] = list(random_candidates(result.plan, policy.ranking))
+    if members:
+        replay["members"] = {
+            other.builder.job.name: inputs for other, inputs in zip(candidates[1:], members, strict=True)
+        }
+    return Attempt(result, asks, {**payload, "replay": replay}, verdict)
+
+
+def _ask(candidate: Candidate, fleet: FleetView, excluded: Mapping[str, str], *, is_move: bool) -> Ask:
+    builder, status = candidate.builder, candidate.builder.status
+    request = placement_request(builder.job, status, builder.view, fleet, excluded, now=builder.now)
+    identity = launches.identity(builder, status.next_attempt if is_move else status.attempt)
+    return Ask(changed(request, **candidate.overrides) if candidate.overrides else request, identity, candidate.prefer)
+
+
+def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
+    """Return what `controllers/planning/replay.py` needs, besides the logs, to rebuild the ask."""
+    status = candidate.builder.status
+    recorded = status.model_dump(
+        mode="json", include=RECORDED_FIELDS, exclude=None if status.resuming else {"resuming"}
+    )
+    optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": candidate.overrides}
+    return {"status": {name: value for name, value in recorded.items() if value != []}, **_nonempty(optional)}
+
+
+def _fleet_inputs(builder: DecisionBuilder, provisioner: Provisioner, held: Sequence[Claim]) -> Document:
+    view = builder.view
+    optional = {
+        "scheduling": view.scheduling.to_document(),
+        "unheard": len(view.unconnected),
+        "soldOut": [entry.__dict__ for entry in view.supply.launch_backoffs],
+        "spent": view.supply.spent,
+        "closedTiers": provisioner.closed,
+        "ahead": [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held],
+    }
+    required = {"version": VERSION, "seed": builder.facts.seed, "now": builder.now, **builder.facts.seen}
+    return {**required, **_nonempty(optional), **current_catalogs.replay_inputs(view.supply.catalogs)}
+
+
+def _nonempty(fields: Document) -> Document:
+    return {name: value for name, value in fields.items() if value}

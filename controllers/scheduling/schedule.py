@@ -1,0 +1,126 @@
+"""Says where jobs fit now, for new jobs, gangs, array slots, moves, updates, drains, `why` and replays alike."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from rmctl.controllers.messages import counted
+from rmctl.controllers.scheduling.conversions import node_of
+from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
+from rmctl.placement import CONTAINER, FleetView, Placed, Plan, PoolPolicy, Request, driver_label
+from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
+from rmctl.placement.explain.trace import describe_plan
+from rmctl.placement.gang import book_member, misfit, place_all
+from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import Allocation
+
+
+class Ask(NamedTuple):
+    """One job, or one member of a gang. A new instance's name is derived from `identity`."""
+
+    request: Request
+    identity: str
+    prefer: str | None = None
+    """The node to try first, unless the request is pinned."""
+
+
+class Granted(NamedTuple):
+    """Every ask has a node. `request` and `plan` are those of the first."""
+
+    request: Request
+    plan: Plan
+    placements: tuple[Placed, ...]
+    assignments: tuple[Assignment, ...]
+
+    @property
+    def placed(self) -> Placed:
+        return self.placements[0]
+
+
+class NoFit(NamedTuple):
+    """Nothing was placed, because `request` fits nowhere. `missing` counts it and the asks after it."""
+
+    request: Request
+    plan: Plan
+    reason: str
+    missing: int = 1
+    placed: None = None
+
+    def describe(self, fleet: FleetView, policy: PoolPolicy, reason: str = "") -> str:
+        """Add what is in the way to `reason`, which defaults to the placer's."""
+        request = self.request
+        notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
+        return _lacks_engines(request, fleet, policy) or (
+            (reason or self.reason) + notes + launch_blocked_clause(request, fleet, policy)
+        )
+
+
+def schedule(
+    asks: Sequence[Ask], fleet: FleetView, provisioner: Provisioner, *, seed: int | None = None, ranked: int | None = 0
+) -> Granted | NoFit:
+    """Find a node or plan an instance for every ask, or for none. Neither the fleet nor the store is changed.
+
+    The plan of a single job ranks the best `ranked` nodes. With None, it covers every node, which is slower.
+    """
+    if any(ask.prefer and not ask.request.pin for ask in asks):
+        pinned = [Ask(replace(request, pin=request.pin or prefer), identity) for request, identity, prefer in asks]
+        if isinstance(result := schedule(pinned, fleet, provisioner, seed=seed, ranked=ranked), Granted):
+            return result
+    if len(asks) > 1:
+        return _schedule_gang(asks, fleet, provisioner, seed)
+    request, identity, _ = asks[0]
+    assigned = provisioner.assign(request, fleet, identity, seed=seed, first=ranked or 0, full=ranked is None)
+    return _granted([assigned]) if assigned.placed else NoFit(request, assigned.plan, describe_plan(assigned.plan))
+
+
+def recovery_order(allocations: Iterable[Allocation], priorities: Mapping[Ref, int]) -> list[Ref]:
+    """Order the owners on a lost node by priority, and then largest first, since small jobs fit into what is left."""
+
+    def key(allocation: Allocation) -> tuple[int, int, int, int, Ref]:
+        units, owner = sum(booking.units for booking in allocation.devices), allocation.owner
+        return -priorities.get(owner, 0), -units, -allocation.capacity_milli, -allocation.memory_mib, owner
+
+    return list(dict.fromkeys(allocation.owner for allocation in sorted(allocations, key=key)))
+
+
+def _schedule_gang(
+    asks: Sequence[Ask], fleet: FleetView, provisioner: Provisioner, seed: int | None
+) -> Granted | NoFit:
+    """Keep the members close together on existing nodes if possible, and otherwise launch what is missing."""
+    requests, policy = [ask.request for ask in asks], provisioner.policy
+    gang = place_all(requests, fleet, policy, seed=seed)
+    assert gang.plan is not None
+    if gang.members:
+        pairs = zip(requests, gang.members, strict=True)
+        return _granted([Assignment(request, gang.plan, placed) for request, placed in pairs])
+    if not (policy.provisioning and any(tier.elastic for tier in policy.tiers)):
+        return NoFit(requests[gang.fitting], gang.plan, gang.reason, len(asks) - gang.fitting)
+    scratch, assignments = fleet.copy(), []
+    for number, (request, identity, _) in enumerate(asks):
+        assignments.append(provisioner.assign(request, scratch, identity, seed=seed, first=1))
+        _, plan, placed, machine = assignments[-1]
+        if placed is None:
+            return NoFit(request, plan, misfit(number, len(asks), describe_plan(plan), plan).reason, len(asks) - number)
+        if machine is not None:
+            scratch.put_node(node_of(machine))
+            provisioner = provisioner.after(machine)
+        book_member(scratch, request, placed, number)
+    return _granted(assignments)
+
+
+def _granted(assignments: Sequence[Assignment]) -> Granted:
+    placements = tuple(assignment.placed for assignment in assignments if assignment.placed)
+    return Granted(assignments[0].request, assignments[0].plan, placements, tuple(assignments))
+
+
+def _lacks_engines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+    """Return the fix if the job needs a container engine but no node has one. An elastic tier has its own reason."""
+    if driver_label(CONTAINER) not in request.labels or any(tier.elastic for tier in policy.tiers):
+        return ""
+    nodes = fleet.index(request.pool).members.values()
+    if not nodes or any(node.label(driver_label(CONTAINER)) is not None for node in nodes):
+        return ""
+    remedy = "install Docker or Podman on a node and enable its socket"
+    return f"no node can run containers ({counted(len(nodes), 'node')}): {remedy}"
