@@ -80,7 +80,11 @@ class DatabaseSite(ContainerFleet):
         return result.out.strip() if result.code == 0 else ""
 
     def insert(self, count: int, job: str = "shop/db") -> None:
-        self._when_ready(f"INSERT INTO orders SELECT FROM generate_series(1, {count})", job)
+        """Each `count` is inserted only once, so that the statement can be repeated."""
+        is_new = f"NOT EXISTS (SELECT FROM orders WHERE batch = {count})"
+        self._when_ready(
+            f"INSERT INTO orders (batch) SELECT {count} FROM generate_series(1, {count}) WHERE {is_new}", job
+        )
 
     def rows(self, job: str = "shop/db") -> int:
         return int(self._when_ready("SELECT count(*) FROM orders", job))
@@ -95,7 +99,7 @@ class DatabaseSite(ContainerFleet):
             "/bin/sh",
             "-c",
             script,
-            "CREATE TABLE IF NOT EXISTS orders (id serial)",
+            "CREATE TABLE IF NOT EXISTS orders (id serial, batch int)",
             statement,
         )
         until(lambda: self.status(f"job/{job}").get("phase"), lambda phase: phase == "running")
