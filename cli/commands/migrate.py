@@ -106,11 +106,14 @@ def migrate(
 
 def _volume_to_move(session: Session, target: Target) -> Target | None:
     """Return one of the volumes that must move. The server moves the others, and their jobs, with it."""
-    names = fetch(session, target).get("status", {}).get("volumes", ())
+    document = fetch(session, target)
     if target.kind.name == VOLUME.name:
         return target
-    stored = ((volume, volumes.find(session, volume)) for volume in (Target(VOLUME, name) for name in names))
-    return next((volume for volume, document in stored if document and document["status"].get("users")), None)
+    job, neighbors = str(target).partition("/")[2], document["spec"].get("coLocateWith", ())
+    group = {job, *(f"{job.rpartition('/')[0]}/{name}" for name in neighbors)}
+    listed = volumes.list_all(session) if neighbors or document.get("status", {}).get("volumes") else ()
+    used = (volume for volume in listed if not group.isdisjoint(volume["status"].get("users", ())))
+    return next((Target(VOLUME, volume["metadata"]["name"]) for volume in used), None)
 
 
 def _create(session: Session, spec: dict[str, Any]) -> Target:

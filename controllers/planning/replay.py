@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from operator import itemgetter
 from typing import Any
 
 from rmctl.controllers.cloud.supply import Supply
@@ -89,27 +88,15 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         and (ref == job.ref or not job.spec.node_service)
     ]
     members = {job.name: inputs, **inputs.get("members", {})}
-    asks = sorted(
-        (_ask(each, bundle, members[each.name], inputs, view) for each in bundle if each.name in members),
-        key=itemgetter(0),
-    )
+    ranked = sorted((each for each in bundle if each.name in members), key=lambda each: each.spec.rank)
+    asks = [_ask(each, bundle, members[each.name], inputs, view) for each in ranked]
     launch_backoffs = tuple(LaunchBackoff(**backoff) for backoff in inputs.get("soldOut", ()))
     catalogs = replayed_catalogs(tx, job.spec.pool, inputs)
     if catalogs is None:
         return Replay(None, decided, {}, "the catalog that it used is no longer retained")
     supply = Supply(catalogs, launch_backoffs, inputs.get("spent", 0.0))
-    deleted_at = 0.0 if "deletionTimestamp" in pool["metadata"] else None
-    stored = Pool(
-        Ref("pool", job.spec.pool),
-        "",
-        0,
-        0,
-        PoolSpec.model_validate(pool["spec"]),
-        PoolStatus(),
-        deletion_timestamp=deleted_at,
-    )
-    provisioner = Provisioner(stored, fleet.scheduling, supply, inputs.get("closedTiers", {}))
-    result = schedule([ask for _, ask in asks], view, provisioner, seed=inputs["seed"], ranked=None)
+    provisioner = Provisioner(_pool(pool), fleet.scheduling, supply, inputs.get("closedTiers", {}))
+    result = schedule(asks, view, provisioner, seed=inputs["seed"], ranked=None)
     replayed = summary(result.plan, provisioner.policy.ranking).to_dict()
     is_reworded = inputs.get("version") != VERSION and _without_wording(replayed) == _without_wording(decided)
     equal = replayed == decided or is_reworded
@@ -122,19 +109,21 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
 KINDS = ("job", "node", "pool")
 
 
-def _ask(
-    job: Job, bundle: Sequence[Job], own: Mapping[str, Any], inputs: Mapping[str, Any], view: FleetView
-) -> tuple[int, Ask]:
-    """Rebuild the ask of a job, or of a member of its gang, from its `own` inputs. Return it after the job's rank."""
+def _ask(job: Job, bundle: Sequence[Job], own: Mapping[str, Any], inputs: Mapping[str, Any], view: FleetView) -> Ask:
+    """Rebuild the ask of a job, or of a member of its gang, from its `own` inputs."""
     siblings = tuple(Sibling(other.ref, SiblingSpec.of(other)) for other in bundle if other is not job)
     recorded = JobStatus.model_validate(own["status"])
     status = job.status.model_copy(update={name: getattr(recorded, name) for name in RECORDED_FIELDS})
     request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
     if job.spec.role == "primary" and is_older(inputs.get("version", "0"), PRIMARY_AVOIDS_BACKUP_SINCE):
         request = replace(request, forbid=NO_FORBID)
-    return job.spec.rank, Ask(
-        replace(request, **own.get("overrides", {}) | {"pin": own.get("pin")}), job.uid, own.get("prefer")
-    )
+    return Ask(replace(request, **own.get("overrides", {}) | {"pin": own.get("pin")}), job.uid, own.get("prefer"))
+
+
+def _pool(document: Document) -> Pool:
+    metadata, spec = document["metadata"], PoolSpec.model_validate(document["spec"])
+    deleted_at = 0.0 if "deletionTimestamp" in metadata else None
+    return Pool(Ref("pool", metadata["name"]), metadata["uid"], 1, 0, spec, PoolStatus(), deletion_timestamp=deleted_at)
 
 
 def _without_wording(result: Document) -> Document:

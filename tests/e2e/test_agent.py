@@ -58,6 +58,7 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
         "rmctl/driver.container-options": VERSION,
         "rmctl/driver.env-references": VERSION,
         "rmctl/driver.streams": VERSION,
+        "rmctl/driver.volumes": VERSION,
         "rmctl/driver.process": VERSION,
         "rmctl/driver-kind.process.command": "1",
     }

@@ -353,11 +353,11 @@ def test_an_idle_instance_with_a_volume_is_retained_until_the_job_is_deleted(fle
     message = f"1 idle instance retained past idleSeconds because of volumes: {name}. See `rmctl why {node}`"
     assert fleet.condition(POOL, "Retained") == ("Volumes", message)
     assert section(fleet, node, "If it stays idle") == (
-        "it will be kept, because it may hold the only copy of these volumes:",
-        "  data of job/b/primary/web",
-        f"to release it and lose the data, delete these jobs or run `rmctl delete {node}`",
+        "it will be kept, because it may hold the only copy of this data:",
+        "  volume/b/primary/web/data",
+        f"to release it, run `rmctl drain {name} --move-volumes`, or `rmctl delete {node}` to lose the data",
     )
-    warning = f"terminating {name} deletes the volumes of b/primary/web; use --keep-node to keep the instance"
+    warning = f"terminating {name} deletes volume/b/primary/web/data; use --keep-node to keep the instance"
     assert fleet.preview_drain(name)["warnings"] == [warning]
     fleet.delete(BUNDLE)
     fleet.wait(lambda: not fleet.cloud.live_instances and fleet.condition(POOL, "Retained") is None, 5)

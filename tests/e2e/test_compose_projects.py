@@ -114,7 +114,7 @@ def fleet(shared_fleet: ContainerFleet) -> Iterator[ContainerFleet]:
         assert shared_fleet.rmctl(*command).code == 0
     yield shared_fleet
     for bundle in shared_fleet.rmctl("get", "bundles", "-o", "name").out.split():
-        assert shared_fleet.rmctl("delete", bundle, "--wait").code == 0
+        assert shared_fleet.rmctl("delete", bundle, "--delete-volumes", "--wait").code == 0
     for host in shared_fleet.hosts.values():
         until(host.leftovers, lambda names: not names)
 
@@ -186,8 +186,9 @@ def test_a_volume_passes_data_between_services_and_is_only_deleted_on_request(sh
     shop.write(web="volumes: [data:/data]", rest="volumes: {data: }")
     shop.apply()
     assert shop.shell("web", "cat /data/x").out == "x\n"
+    host = shop.host()
     shop.ok("delete", "-f", "compose.yaml", "--delete-volumes", "--wait")
-    until(shop.host().volumes, lambda names: not names)
+    until(host.volumes, lambda names: not names)
 
 
 def test_passwords_reach_only_their_service_and_a_new_one_restarts_it(fleet: ContainerFleet, shop: Project) -> None:

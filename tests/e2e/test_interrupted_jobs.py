@@ -58,7 +58,8 @@ def test_server_side_apply_and_replace_warn_about_stopped_jobs(served):
         headers={"Content-Type": "application/apply-patch+yaml"},
         params=query,
     )
-    assert warnings_of(applied) == STOP_WARNINGS
+    retention = "retiring volumes: `rmctl undo bundle/ch-1` brings the data back for 7 days"
+    assert warnings_of(applied) == [retention, *STOP_WARNINGS]
     assert warnings_of(served.client.put(f"{API}/{BUNDLE}", json=BUNDLE_WITHOUT_DB)) == STOP_WARNINGS
 
 

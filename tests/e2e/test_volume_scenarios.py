@@ -80,6 +80,7 @@ def test_a_database_survives_its_bundle_and_is_restored_from_a_backup(site: Data
     until(site.hosts["a"].volumes, lambda names: not names)
 
 
+@night
 def test_an_upgraded_compose_project_becomes_persistent_without_a_restart(empty: DatabaseSite, tmp_path: Path) -> None:
     site, archive = (
         empty,
@@ -106,6 +107,7 @@ def test_an_upgraded_compose_project_becomes_persistent_without_a_restart(empty:
     assert site.rows() == 1000
 
 
+@night
 def test_a_scoped_volume_starts_empty_until_undo_or_adopt_brings_its_data_back(empty: DatabaseSite) -> None:
     site = empty
     site.server()
@@ -137,7 +139,8 @@ def test_a_node_is_not_deleted_with_a_persistent_volume_by_accident(site: Databa
     site.ok("delete", "volume/shop/pg", "--yes")
 
 
-@pytest.mark.parametrize("server", ["new", pytest.param("restored", marks=night)])
+@night
+@pytest.mark.parametrize("server", ["new", "restored"])
 def test_a_server_that_does_not_know_a_volume_waits_for_adopt(empty: DatabaseSite, tmp_path: Path, server: str) -> None:
     site = empty
     site.server()
@@ -163,6 +166,7 @@ def test_a_server_that_does_not_know_a_volume_waits_for_adopt(empty: DatabaseSit
     assert site.rows() == 1000
 
 
+@night
 def test_a_renamed_job_starts_after_the_old_one_has_exited(site: DatabaseSite) -> None:
     def logging_as(service: str) -> dict:
         compose = a_compose_file(service=service)
@@ -228,12 +232,17 @@ def test_a_drain_moves_every_acknowledged_row(site: DatabaseSite, victim: str) -
 
 @night
 def test_a_job_moves_with_its_owners_links_and_holes(site: DatabaseSite) -> None:
+    compose = a_compose_file()
+    compose["services"]["web"] = {"image": "database:1", "command": ["/bin/busybox", "sleep", "999"], "init": True}
+    site.apply(compose, "--wait")
     site.add_node("b")
     script = "cd /data; mkdir x; cd x; ln -s /etc/passwd absolute; truncate -s 1G holes; ln holes hard; mkfifo pipe"
     listing = "cd /data/x; stat -c '%N %u:%g %a %h %s %b' *; stat -c '%u %a' /data"
     site.ok("exec", "shop/db", "--", "/bin/sh", "-ec", script)
     before = site.ok("exec", "shop/db", "--", "/bin/sh", "-c", listing)
     assert "was moved to b; it was unavailable for " in site.ok("migrate", "shop/db")
+    assert "was moved to a" in site.ok("migrate", "shop/web")
+    until(lambda: site.status("job/shop/web").get("node"), lambda node: node == "a")
     assert (site.rows(), site.ok("exec", "shop/db", "--", "/bin/sh", "-c", listing)) == (1000, before)
 
 
@@ -256,6 +265,7 @@ def test_a_lost_node_is_replaced_from_a_backup_and_its_copy_can_be_adopted_later
     assert (site.rows(), site.status(JOB)["node"]) == (1005, "a")
 
 
+@night
 def test_a_failing_dump_adds_no_backup_and_raises_an_alert(site: DatabaseSite) -> None:
     dump = {"job": "db", "command": ["/bin/sh", "-c", "echo half; echo no such table >&2; exit 1"]}
     repository = site.back_up_with(dump=dump, maxAgeHours=0.001)

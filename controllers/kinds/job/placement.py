@@ -276,10 +276,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
 def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisioner: Provisioner) -> _Failure:
     request, outcome, policy, pool = no_fit.request, no_fit.plan.outcome, provisioner.policy, provisioner.pool
     assert isinstance(outcome, Unschedulable)
-    unlimited, limit = (
-        builder.view.provisioner(pool).policy,
-        hourly_limit(builder.job, builder.status, pool, builder.now),
-    )
+    unlimited = builder.view.provisioner(pool).policy
+    limit = hourly_limit(builder.job, builder.status, pool, builder.now)
     if limit and isinstance(place(request, fleet, unlimited).outcome, Provision):
         return _Failure(outcome.code, "ProvisionedTooOften", limit)
     rejection, has_nodes = _pin_rejection(request, fleet, policy), bool(no_fit.plan.nodes)

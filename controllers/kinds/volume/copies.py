@@ -11,6 +11,8 @@ from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.copy_requests import RemoveCopy, SetCopy
 
 RETRY_SECONDS = 5.0
+CONNECT_POLL_SECONDS = 1.0
+"""How often a new volume checks whether the node of its first user has connected."""
 
 
 def follow_reports(builder: DecisionBuilder) -> DecisionBuilder:
@@ -107,7 +109,7 @@ def follow_users(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     site = builder.view.sites[starting[0]]
     if not site.connected or not (site.is_old or site.has_reported):
-        return builder.requeue_at(builder.now + RETRY_SECONDS)
+        return builder.requeue_at(builder.now + CONNECT_POLL_SECONDS)
     return _create_on_old_agent(builder, site.name) if site.is_old else _create(builder, site.name)
 
 
