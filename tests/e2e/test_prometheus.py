@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 
 from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.volume import Copy, VolumeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.store import effects, resources
@@ -63,7 +64,8 @@ class Scrapes(NamedTuple):
 def scrapes() -> Scrapes:
     backup = backups.VerifiedBackup("0001", 1, {}, 1, "00")
     return Scrapes(
-        scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere")), scrape(break_all, make_late, ready=False)
+        scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere")),
+        scrape(break_all, make_late, add_volume, ready=False),
     )
 
 
@@ -73,6 +75,12 @@ def scrape(*writes: Callable[[Tx], None], ready: bool = True) -> str:
             served.store.write(write)
         assert served.client.get("/metrics").status_code == 200  # the next scrape counts this request
         return served.client.get("/metrics").text
+
+
+def add_volume(tx: Tx) -> None:
+    copy = Copy(id="1", node="a", name="pg", state="current", since=0, size_bytes=4096)
+    spec = {"backup": {"to": "/backups", "secret": "backups"}}
+    resources.create(tx, Ref("volume", "pg", "default"), spec, status=VolumeStatus(copies=(copy,)))
 
 
 def break_all(tx: Tx) -> None:
