@@ -31,6 +31,7 @@ from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
 from rmctl.resources.names import capability_problem
+from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.machine import planned_gpus
 from rmctl.resources.records.permissions import granted_permissions
 from rmctl.resources.tier_catalog import TierCatalog
@@ -73,6 +74,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         CONTAINER_OPTIONS: True,
         ENV_REFERENCES: True,
         STREAMS: True,
+        VOLUMES_DRIVER: True,
         CONTAINER: machine.containers,
     }
     drivers = [driver for driver, is_enabled in enabled.items() if is_enabled]

@@ -32,6 +32,8 @@ SHAPE = {"totalCapacity": 2, "totalCores": 1, "memoryMiB": 512, "capabilities": 
 GPU = {"id": "gpu-0", "class": "gpu", "attributes": {"gpuModel": "T4"}}
 HALF_A_T4 = {"requiredGpuCapacity": 0.5, "requiredGpuModel": "T4"}
 SAME_AZ = {"resiliencePolicy": {"sameAz": "forbid"}}
+OPTIONAL_TOOLS = {"rmctl/driver.restic", "rmctl/driver.rsync"}
+"""These depend on the machine's image, and no job is placed by them."""
 
 
 class Provider(NamedTuple):
@@ -92,7 +94,7 @@ class Provider(NamedTuple):
         return {
             "zone": status.get("zone"),
             "fast": "rmctl/cap.fast" in labels,
-            "drivers": sorted(key for key in labels if key.startswith("rmctl/driver.")),
+            "drivers": sorted(key for key in labels.keys() - OPTIONAL_TOOLS if key.startswith("rmctl/driver.")),
             "labels": {key: value for key, value in labels.items() if not key.startswith("rmctl/")},
             "vcpu": status["capacity"]["vcpu"]["total"],
         }
@@ -136,6 +138,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                     "rmctl/driver.env-references",
                     "rmctl/driver.process",
                     "rmctl/driver.streams",
+                    "rmctl/driver.volumes",
                 ],
                 "labels": {"team": "video"},
                 "vcpu": 2,
