@@ -189,6 +189,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
             "rmctl/driver.container-options": "1",
             "rmctl/driver.env-references": "1",
             "rmctl/driver.streams": "1",
+            "rmctl/driver.volumes": "1",
         },
     )
     assert policy.ranking.top_n == 1
