@@ -38,6 +38,8 @@ MAX_MESSAGE_LENGTH = 500
 UNNAMED = "<none>"
 NOT_FOUND = 404
 PODMAN_API = "/libpod"
+PODMAN_CONTAINER_GONE = ": no such container"
+"""The end of Podman's message for a container that was removed during a call, which it reports as HTTP 500."""
 STABLE_GATEWAY_SINCE = (5,)
 """Podman 4 may come with a netavark that lets a bridge take the lowest MAC address among its ports."""
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
@@ -512,7 +514,8 @@ class Engine:
             try:
                 state = self._request_json("GET", f"{exec_path}/json")
             except EngineError as error:
-                if isinstance(error, EngineUnreachable) or self.find_container(container) is not None:
+                is_gone = str(error).endswith(PODMAN_CONTAINER_GONE)
+                if isinstance(error, EngineUnreachable) or not (is_gone or self.find_container(container) is None):
                     raise
                 return EXIT_KILLED  # the command ended with its container, which has been removed
             if not state["Running"]:
@@ -590,8 +593,9 @@ class Engine:
         except (OSError, HTTPException) as error:
             raise self._connection_error(error) from error
         message = error_body.get("message") if isinstance(error_body, dict) else None
-        error_type = EngineNotFound if response.status == NOT_FOUND else EngineError
-        raise error_type(str(message or f"{self._path} returned HTTP {response.status}")[:MAX_MESSAGE_LENGTH])
+        text = str(message or f"{self._path} returned HTTP {response.status}")
+        is_missing = response.status == NOT_FOUND or text.endswith(PODMAN_CONTAINER_GONE)
+        raise (EngineNotFound if is_missing else EngineError)(text[:MAX_MESSAGE_LENGTH])
 
     def _negotiate_version(self) -> str:
         """Return the path prefix for the API version, which is negotiated on the first call and then cached."""

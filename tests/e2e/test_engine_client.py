@@ -20,6 +20,7 @@ from rmctl.agent.containers.volumes import chown_empty_volumes, resolve_owner
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\n\r\n"
+CONTAINER_GONE = "container 98ec does not exist in database: no such container"
 OUTPUT = FRAME.pack(1, 100_000) + b"x" * 100_000
 """Larger than a single socket read."""
 
@@ -143,6 +144,14 @@ def test_the_output_of_a_process_has_no_deadline(
         pieces = [next(output) for _ in range(100)]
         del output
     assert len(pieces) == 100
+
+
+@pytest.mark.parametrize("messages", [[CONTAINER_GONE], ["no such exec session", CONTAINER_GONE]])
+def test_a_command_whose_container_podman_is_removing_counts_as_killed(tmp_path: Path, messages: list[str]):
+    failures = [response({"message": message}).replace(b"200 OK", b"500 Error") for message in messages]
+    script = scripted(tmp_path / "s", ping(), response({"Id": "e"}), response(b""), *failures)
+    with script, Engine(tmp_path / "s") as engine, pytest.raises(StopIteration, match="137"):
+        next(engine.execute("c", ["sh"]))
 
 
 @pytest.mark.parametrize(

@@ -110,6 +110,7 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
                     "container-options",
                     "env-references",
                     "streams",
+                    "volumes",
                     *(["container"] if has_engine else []),
                 ),
             )
