@@ -19,6 +19,7 @@ SUITES = (
     "placement",
     "devices",
     "why",
+    "previews",
     "client",
     "pages",
     "start",

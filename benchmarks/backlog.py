@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from benchmarks.results import Result
 from benchmarks.served import JOB_VCPU, run_in_subprocess, served
-from rmctl.controllers.kinds.job.placement import retry_seconds
+from rmctl.controllers.kinds.job.decision import LARGE_BACKLOG, RETRY_SECONDS
 
 JOBS_PER_NODE = 200
 
@@ -26,7 +26,7 @@ async def _run(jobs: int) -> list[Result]:
             JOBS_PER_NODE, "delete", "--no-wait", "bundle", *bundles
         )
         await server.add_backlog(2 * JOBS_PER_NODE, first=jobs)
-        idle = await server.idle(retry_seconds(jobs))
+        idle = await server.idle(RETRY_SECONDS * max(1.0, jobs / LARGE_BACKLOG))
     return [
         Result(
             "node uncordoned",

@@ -12,7 +12,8 @@ from benchmarks.placement import POLICY, a_fleet, requests
 from benchmarks.results import Result
 from rmctl.placement import Amounts, FleetView, Request
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import trace
+from rmctl.placement.explain.trace import trace_of
+from rmctl.placement.planner import plan
 
 ROUNDS = 3
 
@@ -33,6 +34,6 @@ def _explain(request: Request, fleet: FleetView) -> float:
     """Explain a request as the server does, on a copy of the view that has no index yet."""
     began = thread_time()
     view = fleet.copy()
-    assert trace(request, view, POLICY).outcome == "unschedulable"
+    assert trace_of(plan(request, view, POLICY), request, view, POLICY).outcome == "unschedulable"
     assert would_fit(request, view, POLICY)
     return thread_time() - began

@@ -21,7 +21,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import level_scores
-from rmctl.placement.explain.trace import format_trace, trace
+from rmctl.placement.explain.trace import format_trace, trace_of
 from rmctl.placement.filters import FILTERS
 
 HERE = Path(__file__).resolve().parent
@@ -102,7 +102,8 @@ def rows() -> list[Row]:
 
 def generated() -> str:
     """Return the generated part of the page: the diagram and the output of `plan --trace`."""
-    printed = "".join(f"    {line}\n" for line in format_trace(trace(REQUEST, fleet(), POLICY)).splitlines())
+    trace = trace_of(plan(REQUEST, fleet(), POLICY), REQUEST, fleet(), POLICY)
+    printed = "".join(f"    {line}\n" for line in format_trace(trace).splitlines())
     picture = f"![The filters that each of five nodes passes, and where it is rejected]({PICTURE.name})\n"
     return f"{picture}\n`rmctl plan --trace` prints the same decision as:\n\n{printed}"
 

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.sql import Executable
 
-from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store.db.cache import DraftCache
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
@@ -17,10 +16,11 @@ from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.transaction import Parameters, Tx
 from rmctl.store.errors import ReadOnly
-from rmctl.store.notifications import ResourceWritten
 
 T = TypeVar("T")
 AnyResource = Resource[Any, Any]
+CARRIED_TABLES = ("generations", "meta")
+"""Controllers read these to recognize an undo, and to find secrets."""
 
 
 @dataclass
@@ -50,9 +50,10 @@ class Draft(Tx):
         pinned, cache = snapshot._pinned, DraftCache(self.read_set.resources)  # noqa: SLF001
         super().__init__(pinned, snapshot.now, writable=False, new_uuid=new_uuid, watches=snapshot.watches, cache=cache)
         self.read_ahead = ReadAhead(self.read_set)
-        self._checkpoint = checkpoint
+        self.snapshot, self.checkpoint = snapshot, checkpoint
+        self.other_rows: list[tuple[Statement, dict[str, Any]]] = []
+        """The discarded writes to `CARRIED_TABLES`."""
         self._journal: Journal | None = None
-        self.new_specs: set[Ref] = set()
         self.buffer.deferring = True  # revisions and event ids are then allocated in memory; rollback resets this
 
     @contextmanager
@@ -64,7 +65,7 @@ class Draft(Tx):
             self._journal = None
 
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
-        self._checkpoint()
+        self.checkpoint()
         if isinstance(statement, Statement) and statement.batchable and isinstance(parameters, dict):
             self.read_set.add(statement, parameters)
         return super().execute(statement, parameters)
@@ -77,13 +78,19 @@ class Draft(Tx):
         *,
         certain: bool = True,  # noqa: ARG002
     ) -> bool:
-        self._checkpoint()
+        self.checkpoint()
+        self._carry(statement, values)
         if self._journal is not None:
             self._journal.rows.append((statement, values, about))
         return True
 
-    def write(self, *_arguments: object, **_options: object) -> Any:
-        self._checkpoint()
+    def _carry(self, statement: object, values: Parameters) -> None:
+        if isinstance(statement, Statement) and statement.table in CARRIED_TABLES and isinstance(values, dict):
+            self.other_rows.append((statement, values))
+
+    def write(self, statement: Statement | Executable, parameters: Parameters = None, scopes: object = ()) -> Any:  # noqa: ARG002
+        self.checkpoint()
+        self._carry(statement, parameters)
         if self._journal is not None:
             self._journal.is_complete = False
         return _Discarded()
@@ -92,11 +99,6 @@ class Draft(Tx):
         """Record the notification in the journal. It is never delivered to listeners or followers."""
         if self._journal is not None:
             self._journal.notifications.append(notification)
-        match notification:
-            case ResourceWritten(resource=new, before=old) if old is None or old.generation != new.generation:
-                self.new_specs.add(new.ref)
-            case _:
-                pass
 
     def attempt(self, fn: Callable[[Tx], T]) -> T:  # noqa: ARG002
         """Always raise ReadOnly, because a subtransaction would write to the database."""
@@ -117,8 +119,3 @@ def with_drafted(
     merged = [resource for resource in stored if resource.ref not in drafted]
     merged += [resource for resource in drafted.values() if resource is not None and matches(resource)]
     return tuple(sorted(merged, key=lambda resource: (resource.project, resource.name)))
-
-
-def has_new_spec(tx: Tx, ref: Ref) -> bool:
-    """Return True if `tx` is a draft that has created the resource or changed its spec."""
-    return isinstance(tx, Draft) and ref in tx.new_specs

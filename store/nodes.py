@@ -6,7 +6,7 @@ Only the agent API writes this data. Reconciles never do.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from itertools import cycle
 from operator import attrgetter
@@ -151,6 +151,12 @@ def heartbeat(tx: Tx, *names: str) -> None:
     values = [dict(zip(_NODES, cycle(group)), last_heartbeat=tx.now, connected=1) for group in groups]
     if values:
         tx.write(_update_many_facts, values, scopes=[{"node": name} for name in names])
+
+
+def assume_heartbeats(tx: Tx, at: float, *, except_on: Collection[str]) -> None:
+    """For a copy of the store: treat the nodes as connected until the time `at`."""
+    alive = node_facts.c.node.not_in(sorted(except_on))
+    tx.write(update(node_facts).where(alive).values(last_heartbeat=at, connected=1))
 
 
 def set_connected(tx: Tx, node: str, connected: bool) -> None:

@@ -61,6 +61,13 @@ class NodeReported:
 
 
 @dataclass(slots=True)
+class StateChanged:
+    """Something that jobs may wait on has changed without a resource write: a secret, or a node's connection."""
+
+    ref: Ref
+
+
+@dataclass(slots=True)
 class BlocksChanged:
     """A node's NoSchedule reasons have changed. `reasons` is in `BLOCK_ORDER`."""
 

@@ -209,7 +209,7 @@ def parse_plain(_model: Any, text: str) -> Any:
 
 
 def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
-    """Return a kind's pending resources, ordered by project and name.
+    """Return a kind's resources that are pending or waiting, ordered by project and name.
 
     Raises Corrupt if any row of that kind is corrupt, even one that is not pending.
     """
@@ -217,7 +217,7 @@ def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
 
 
 def _is_pending(row: Any) -> bool:
-    if '"needsSlots":true' in row.status:  # an array that is running, but is waiting for more capacity
+    if '"needsSlots":true' in row.status or '"wait":{' in row.status:
         return True
     may_be_pending = '"pending"' in row.status or '"phase"' not in row.status
     return may_be_pending and json.loads(row.status).get("phase") in (None, "pending")

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import structlog
 from sqlalchemy import Engine
 
+from rmctl.store.db.cache import Cache
 from rmctl.store.db.engine import DATABASE, READ, check_local_file_system, open_engine
 from rmctl.store.db.lock import DirectoryLock, lock_directory
 from rmctl.store.db.schema import Schema, check_revision, prepare
@@ -45,7 +46,9 @@ class Store:
         *,
         directory: Path | None = None,
         lock: DirectoryLock | None = None,
+        cache: Cache | None = None,
     ) -> None:
+        self._cache = cache or Cache()
         self.engine = engine
         self.watches = watches
         self.directory = directory
@@ -63,7 +66,7 @@ class Store:
         connection = PinnedConnection(self.engine.connect())
         connection.driver.execute("PRAGMA temp_store=MEMORY")  # otherwise savepoints are written to a file
         connection.driver.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
-        return connection, Writer(self._environment, self.watches, connection, self._listeners)
+        return connection, Writer(self._environment, self.watches, connection, self._listeners, self._cache)
 
     @property
     def address(self) -> str:

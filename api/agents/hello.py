@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rmctl.api.agents import slots
-from rmctl.api.agents.instances import Ownership, enqueue_job, ownership_of, put_instance, put_newer
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
 from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import restart_audit
+from rmctl.controllers.providers import slot_reports
+from rmctl.controllers.providers.instance_reports import Ownership, enqueue_job, ownership_of, put_instance, put_newer
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
@@ -262,7 +262,7 @@ def _store_instances(
         if ownership.ours:
             put_newer(tx, instance, known, progress)
         if instance.key == SLOT_KEY:
-            is_wanted = slots.resume(tx, instance, progress)
+            is_wanted = slot_reports.resume(tx, instance, progress)
         else:
             is_ours = instance.alive and ownership.ours and ownership.claimed
             is_wanted = is_ours and (key in current or _is_wanted(tx, instance))

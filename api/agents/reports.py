@@ -10,13 +10,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from rmctl.api.agents import slots
 from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
-from rmctl.api.agents.instances import check_ownership, ownership_of, put_newer
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import interruptions
+from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.agent_commands import StopJob
+from rmctl.controllers.providers.instance_reports import check_ownership, ownership_of, put_newer
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -32,7 +32,7 @@ from rmctl.store import effects, events, job_usage, nodes, pauses, queue, resour
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
-from rmctl.store.notifications import ResourceDeleted, ResourceWritten
+from rmctl.store.notifications import ResourceDeleted, ResourceWritten, StateChanged
 from rmctl.store.store import Store, notifications_of
 
 MAX_IMAGES_PER_EVENT = 5
@@ -237,7 +237,7 @@ def _store_reports(tx: Tx, reports: Sequence[Report | SlotUpdate]) -> list[StopJ
     results, newest = [], facts.report_seq
     for report in reports:
         if isinstance(report, SlotUpdate):
-            slots.store_update(tx, report.node, report.progress, report.outputs)
+            slot_reports.store_update(tx, report.node, report.progress, report.outputs)
         results.append(_store_report(tx, report) if isinstance(report, Report) and report.seq > newest else None)
         newest = max(newest, report.seq)
     if newest > facts.report_seq:
@@ -296,6 +296,7 @@ def _store_disconnect(tx: Tx, node: str) -> None:
         return
     streams.release(tx, node)
     nodes.set_connected(tx, node, connected=False)
+    tx.notify(StateChanged(Ref("node", node)))
     _enqueue_node(tx, node)
 
 

@@ -17,6 +17,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.api.http.usage_metrics import PoolUsageMetrics, job_usage_metrics
 from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
+from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import to_display_name
 from rmctl.store import changes, effects, pauses, queue, resources
@@ -205,6 +206,11 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
         yield _family(name, help_text, ("pool",), [((pool.name,), getattr(pool.status, field)) for pool in pools])
     spend = [((pool.name,), pool.status.spend.per_hour) for pool in pools if pool.status.spend is not None]
     yield _family("rm_pool_spend_per_hour", "Hourly cost of the instances launched by a pool.", ("pool",), spend)
+    promises = ((pool.name, conditions.find(pool.status.conditions, "Survives")) for pool in pools)
+    known = [((name,), int(held.status == "True")) for name, held in promises if held and held.status != "Unknown"]
+    yield _family(
+        "rm_pool_survives", "1 if a pool would survive the losses in its `survive`, else 0.", ("pool",), known
+    )
 
 
 def _volume_metrics(tx: Tx) -> Iterator[Metric]:

@@ -125,6 +125,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/batch": {"POST": Permission("operator", "apply", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/batch/delete": {"POST": Permission("operator", "delete resources", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/plan": {"POST": Permission("viewer", "plan", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/survival": {"GET": READ},
     f"{ROOT}/undo": {"POST": Permission("operator", "undo changes", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/undo/guards/{{id}}": {"GET": READ._replace(reach=Reach.FILTERED)},
     "/api/v1/nodes": {"GET": READ, **dict.fromkeys(("POST", "PUT", "DELETE"), UNSUPPORTED)},

@@ -9,22 +9,17 @@ from typing import TYPE_CHECKING
 
 from rmctl.api.http.usage_history import UsageHistory
 from rmctl.controllers.fleet.status_index import StatusIndex
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import BundleChange
-from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.planning.preview import Explanation as Explanation  # noqa: PLC0414 (exported)
+from rmctl.controllers.planning.explanation import Explanation as Explanation  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.preview import Preview as Preview  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.replay import Replay
 from rmctl.controllers.providers.agent_commands import ExecJob, ReadOutput
-from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import KindSchema
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MIB
@@ -80,25 +75,12 @@ Explainer = Callable[[Tx, Job], Explanation | None]
 """Explains why a job is pending, given the current fleet. Returns None if there is nothing to explain."""
 Executor = Callable[[str, ExecJob | ReadOutput, float], ApplyResult]
 """Takes (node, command, timeout in seconds), and blocks until the node responds or the timeout expires."""
-Scratch = Callable[[Tx, Sequence[Bundle], FleetView], PlannedFleet]
-"""Prepares a copy of the fleet on which one request's previews allocate capacity in sequence.
-
-Allocations that the changed bundles would release are removed first.
-"""
-Planner = Callable[[Tx, Bundle, bool, PlannedFleet], Sequence[Preview]]
-"""Takes (transaction, bundle, whether to trace, fleet copy), and returns a placement preview for each job."""
 CrowdedFinder = Callable[[Tx, BundleChange], frozenset[str]]
 """Returns the names of the jobs whose update cannot overlap or hand over, because no other node fits."""
-ServicePlanner = Callable[[Tx, NodeService, PlannedFleet], Sequence[Preview]]
-"""Returns a preview of a node service's job on each of its nodes."""
 Replayer = Callable[[Tx, int], Replay | None]
 """Replays a placement decision, given the ID of its event."""
-DrainPlanner = Callable[[Tx, Sequence[str], DrainSpec], Document]
-"""Takes (transaction, nodes, spec), and returns what a drain would do to each job: {jobs, warnings}."""
-SparePlanner = Callable[[Tx, SparePool, PlannedFleet], str]
-"""Adds a spare pool's launches to the fleet copy. Returns the reason for any shortfall, or an empty string."""
-ReservationPlanner = Callable[[Tx, Reservation, PlannedFleet], Document]
-"""Previews where a reservation would be placed now: {fits, candidates, reason}."""
+DrainPlanner = Callable[[Sequence[str], DrainSpec], Document]
+"""Takes (nodes, spec), and returns what a drain would do to each job: {jobs, warnings}."""
 
 
 @dataclass(frozen=True)
@@ -122,16 +104,13 @@ class Services:
     status_index: StatusIndex = field(default_factory=StatusIndex)
     usage_history: UsageHistory = field(default_factory=UsageHistory)
     explain: Explainer = lambda _tx, _job: None
-    copy_fleet: Callable[[], FleetView] = FleetView
-    scratch: Scratch = lambda _tx, _bundles, view: PlannedFleet(view)
-    plan: Planner = lambda _tx, _bundle, _traced, _scratch: ()
+    copy_fleet: Callable[[], Fleet] | None = None
+    """Returns a copy of the fleet for a sandbox. None if nothing is previewed."""
+    has_promises: Callable[[], bool] = lambda: False
+    """Returns True if any pool has `survive`."""
     find_crowded: CrowdedFinder = lambda _tx, _change: frozenset()
     criteria: Sequence[str] = ()
     """The criteria that pool rankings may use."""
-    preview_reservation: ReservationPlanner = lambda _tx, _reservation, _scratch: {}
-    preview_drain: DrainPlanner = lambda _tx, _nodes, _spec: {"jobs": [], "warnings": []}
-    plan_service: ServicePlanner = lambda _tx, _service, _scratch: ()
-    plan_spares: SparePlanner = lambda _tx, _spares, _scratch: ""
     replay: Replayer = lambda _tx, _event: None
     recheck_seconds: float = 25.0
     """How often the token of an open stream is revalidated."""

@@ -32,10 +32,9 @@ WRITER_THREADS = 32
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_TIMEOUT_SECONDS = 50.0
-"""Limits how long a draft waits for a thread and, separately, how much CPU time it uses.
-
-Measuring CPU time means that load on the machine cannot cause a running draft to time out.
-"""
+"""How long a draft waits for a thread."""
+DRAFT_CPU_SECONDS = 150.0
+"""The limit is CPU time, so that load on the machine cannot cause a running draft to time out."""
 SLICE_SECONDS = 0.05
 """The CPU time that a draft may use before it yields to the writer."""
 YIELD_SECONDS = 0.25
@@ -59,7 +58,7 @@ class _Pacer:
         """Start the CPU timer. Must be called on the draft's thread."""
         if time.monotonic() - self._queued_at > DRAFT_TIMEOUT_SECONDS:
             raise TimedOut(DRAFT_TIMEOUT_SECONDS)
-        self._cpu_deadline = time.thread_time() + DRAFT_TIMEOUT_SECONDS
+        self._cpu_deadline = time.thread_time() + DRAFT_CPU_SECONDS
         self._slice_ends = time.thread_time() + SLICE_SECONDS
 
     def __call__(self) -> None:
@@ -69,7 +68,7 @@ class _Pacer:
             raise Stopped
         used = time.thread_time()
         if used > self._cpu_deadline:
-            raise TimedOut(DRAFT_TIMEOUT_SECONDS)
+            raise TimedOut(DRAFT_CPU_SECONDS)
         if used >= self._slice_ends:
             # The writer releases the GIL on every statement, and would have to reacquire it from this CPU-bound thread.
             if self._store.publishing.acquire(timeout=YIELD_SECONDS):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import difflib
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
+from urllib.parse import urlencode
 
 import typer
 
@@ -19,6 +21,7 @@ from rmctl.cli.client.compose_bundles import (
     refuse_data_loss,
 )
 from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.http import RESPONSE_TIMEOUT_SECONDS
 from rmctl.cli.client.kinds import POOL
 from rmctl.cli.client.pruning import (
     NO_PRUNING,
@@ -40,6 +43,7 @@ from rmctl.cli.errors import (
     USAGE,
     ApiStatusError,
     BadManifest,
+    CliError,
     Stalled,
     TimedOut,
     UsageError,
@@ -62,13 +66,16 @@ from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe
 from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines, restart_lines, volume_name
 from rmctl.cli.views.editable import as_yaml, editable
-from rmctl.cli.views.previews import launch_lines, preview_lines
+from rmctl.cli.views.losses import loss_lines
+from rmctl.cli.views.previews import launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator
 from rmctl.resources.records.plan_rows import is_schedulable, job_name, placement_cells, removed_rows
 
 MANAGER = "rmctl"
+PLAN_TIMEOUT_SECONDS = 600.0
+"""The server limits a plan to 150 s of CPU time, which takes longer on a busy machine."""
 NOT_FOUND = 404
 CONTEXT_LINES = 3
 MAX_NAMED_KEYS = 8
@@ -76,12 +83,10 @@ DIFF_COLOURS = {"+": "32", "-": "31", "@": "36"}
 PLANNED_OUTCOMES = {"created": "would be created", "configured": "would change", "unchanged": "would not change"}
 Item = dict[str, Any]
 """One document's result in the server's response."""
-Files = Annotated[
-    list[str],
-    typer.Option(
-        "-f", "--filename", metavar="FILE", help="manifest, compose file, directory, or - for stdin; repeatable"
-    ),
-]
+FILENAME = typer.Option(
+    "-f", "--filename", metavar="FILE", help="manifest, compose file, directory, or - for stdin; repeatable"
+)
+Files = Annotated[list[str], FILENAME]
 Recursive = Annotated[bool, typer.Option("-R", "--recursive", help="include subdirectories")]
 
 
@@ -156,6 +161,9 @@ def apply(
         _print_changes(response, output_format, f" ({dry_run} dry run)" if dry_run else "")
     for entry in admission.get("admission", {}).get("unplaceable", ()):
         warn(f"{_unschedulable_name(entry)} would be unschedulable: {entry.get('reason')}")
+    if since := response.get("checkSurvivalSince"):
+        with suppress(CliError):  # the change has been applied, and the response carries only warnings
+            session.client.send("GET", paths.SURVIVAL, query={"since": since})
     if wait and not dry_run:
         _await_apply(session, response, timeout_seconds, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
@@ -237,7 +245,13 @@ def _upload_blobs(session: Session, manifests: Sequence[Manifest], *, force: boo
         print_info(f"{sent.archive.name}: {sent}")
 
 
-def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence[Manifest]) -> Document:
+def _post(
+    session: Session,
+    path: str,
+    body: dict[str, Any],
+    manifests: Sequence[Manifest],
+    timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
+) -> Document:
     """Post the documents, along with the session's project as the default for those that specify none."""
     declare_pending(session.client, (blob for manifest in manifests for blob in manifest.blobs))
     payload = {**body, "documents": [manifest.document for manifest in manifests]}
@@ -251,7 +265,7 @@ def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence
     if session.explicit_project:
         payload["project"] = session.project
     try:
-        return session.client.send("POST", path, payload)
+        return session.client.send("POST", path, payload if manifests else None, timeout_seconds=timeout_seconds)
     except ApiStatusError as error:
         restore_keys(error, (str(manifest.metadata.get("key") or manifest.name) for manifest in manifests))
         if error.exit_code != USAGE or not error.causes:
@@ -387,7 +401,13 @@ def _reorder_keys(value: Any, reference: Any) -> Any:
 
 def plan(
     context: typer.Context,
-    files: Files,
+    files: Annotated[list[str] | None, FILENAME] = None,
+    lose: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--lose", metavar="WHAT", help="predict the loss of node/NAME, zone=ZONE or tier=TIER; repeatable"
+        ),
+    ] = None,
     recursive: Recursive = False,
     offline: Annotated[bool, typer.Option("--offline", help="only validate the files, without a server")] = False,
     trace: Annotated[
@@ -401,10 +421,30 @@ def plan(
     pool: ComposePool = "",
     name: ComposeName = "",
 ) -> int:
-    """Show what `apply` would change and where jobs would run. Exits 6 if a job cannot be placed."""
+    """Show what `apply` would change and where jobs would run, or what losing nodes would do to the jobs.
+
+    With both -f and --lose, the loss follows the change. Exits 6 if a job cannot be placed or would stay down, and 7 if
+    the preview is incomplete.
+    """
+    if not files and not lose:
+        raise UsageError("missing -f FILE or --lose WHAT", hint="rmctl plan --help")
+    if lose and offline:
+        raise UsageError("--lose needs a server, and cannot be combined with --offline")
+    if not files and (prune or trace or exit_code):
+        raise UsageError("--prune, --trace and --exit-code require -f FILE")
     compose, pruning = ComposeOptions(env_files, profiles, pool, name), PruneOptions(prune, selector)
     pruning.check_flags(conflicting="--offline" if offline else "")
-    return _plan(context.obj, files, recursive, compose, pruning, offline=offline, trace=trace, exit_code=exit_code)
+    return _plan(
+        context.obj,
+        files or (),
+        recursive,
+        compose,
+        pruning,
+        offline=offline,
+        trace=trace,
+        exit_code=exit_code,
+        lose=lose or (),
+    )
 
 
 def validate(
@@ -442,9 +482,10 @@ def _plan(
     trace: bool = False,
     exit_code: bool = False,
     only: Sequence[str] = (),
+    lose: Sequence[str] = (),
 ) -> int:
     """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
-    manifests = load_manifests(session, files, recursive, compose)
+    manifests = load_manifests(session, files, recursive, compose) if files else []
     pruning.check_input(files, manifests)
     output_format = session.output("json", "yaml")
     response: Document
@@ -452,23 +493,32 @@ def _plan(
         response = {"items": _check_offline(manifests)}
     else:
         complete_compose(session, manifests)
-        path = f"{paths.PLAN}?trace=true" if trace else paths.PLAN
+        query = urlencode([("trace", "true")] * trace + [("lose", what) for what in lose])
+        path = f"{paths.PLAN}?{query}" if query else paths.PLAN
         body = {"fieldManager": MANAGER, **pruning.request_fields(delete_volumes=True)}
-        response = _post(session, path, body, manifests)
+        response = _post(session, path, body, manifests, timeout_seconds=PLAN_TIMEOUT_SECONDS)
+    if lose and "loss" not in response:
+        raise CliError("this server cannot predict losses; upgrade it to use --lose")
+    loss: Document = response.get("loss", {})
     items, admission, pruned = response.get("items", []), _admission(response), pruned_items(response)
     provisioning: Document = {name: response[name] for name in ("catalogs", "machines", "spend") if name in response}
     if only:
         items, admission = _filter_jobs(items, only), {}
     if output_format:
-        emit({"items": items, **provisioning, **admission, **pruned_field(response)}, output_format)
+        emit(
+            {"items": items, **provisioning, **admission, **pruned_field(response), **({"loss": loss} if loss else {})},
+            output_format,
+        )
     else:
         print_plan(items)
         out_lines(pruned_lines(response, "would be pruned"))
         out_lines(launch_lines(provisioning))
+        out_lines([*[""] * bool(files), *loss_lines(loss)] if loss else ())
+    refuse_incomplete(loss, response.get("admission", {}))
     changed = bool(pruned) or any(
         item.get("outcome") in ("created", "configured") or item.get("secret") for item in items
     )
-    if not output_format and not offline:
+    if files and not output_format and not offline:
         arguments = [word for name in files for word in ("-f", name)]
         arguments += [word for pair in compose.arguments() for word in pair]
         arguments += ["-R"] * recursive + pruning.arguments()
@@ -476,7 +526,7 @@ def _plan(
         if any(item.get("deletesVolumes") for item in guarded):
             arguments.append("--delete-volumes")
         print_info(_next_after_plan(session, items, arguments, changed=changed))
-    if any(not fits(item) for item in items):
+    if not all(map(fits, items)) or any(job["outcome"] == "down" for job in loss.get("jobs", ())):
         return UNSCHEDULABLE
     return FOUND_DIFFERENCES if exit_code and changed else 0
 
@@ -540,7 +590,9 @@ def fits(item: Item) -> bool:
 
 def _next_after_plan(session: Session, items: Sequence[Item], arguments: Sequence[str], *, changed: bool) -> str:
     if not changed:
-        return "Nothing would change."
+        jobs = (job for item in items for job in item.get("placements") or ())
+        is_rolling_out = any(job.get("answer") == "restarts" for job in jobs)
+        return "Nothing would change" + (", apart from the rollout in progress." if is_rolling_out else ".")
     placements = [placement for item in items for placement in item.get("placements") or ()]
     unschedulable = sum(not is_schedulable(placement) for placement in placements)
     apply_command = session.command("apply", safe(shlex.join(arguments)))

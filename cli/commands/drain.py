@@ -23,6 +23,7 @@ from rmctl.cli.output.formats import emit, emit_all
 from rmctl.cli.output.progress import Progress, open_progress
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
+from rmctl.cli.views.previews import refuse_incomplete
 from rmctl.cli.views.wire import Document, metadata, ready, status
 from rmctl.controllers.messages import counted
 from rmctl.resources.names import JobKey
@@ -99,7 +100,7 @@ def drain(
         **_strategies(strategy or ()),
     }
     body["nodes"] = [target.name for target in _targets(session, names or [], selector)]
-    preview = _preview(session, body)
+    preview = _preview(session, body, is_brief=not dry_run)
     unknown = body.get("strategies", {}).keys() - {job["job"] for job in preview["jobs"]}
     if unknown:
         raise UsageError(f'--strategy "{min(unknown)}=…": no such job on {", ".join(body["nodes"])}')
@@ -108,6 +109,7 @@ def drain(
             emit(preview, output_format)
         else:
             _print_preview(preview)
+        refuse_incomplete(preview)
         return 0 if all(job["fits"] for job in preview["jobs"]) else UNSCHEDULABLE
     _print_job_warnings(preview)
     return _start(session, body, output_format, wait=wait)
@@ -208,8 +210,10 @@ def _targets(session: Session, names: Sequence[str], selector: str) -> list[Targ
     return matches
 
 
-def _preview(session: Session, body: Mapping[str, Any]) -> Document:
-    return session.client.send("POST", paths.DRAIN, dict(body), query={"dryRun": "All"})
+def _preview(session: Session, body: Mapping[str, Any], *, is_brief: bool = True) -> Document:
+    """A brief preview takes at most a few seconds, so that it cannot hold up the drain itself."""
+    query = {"dryRun": "All", **({"brief": "true"} if is_brief else {})}
+    return session.client.send("POST", paths.DRAIN, dict(body), query=query)
 
 
 def _print_preview(preview: Document) -> None:

@@ -35,16 +35,13 @@ from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.overlap_preview import find_crowded
-from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.replay import replay
-from rmctl.controllers.planning.reservation_preview import preview_reservation
-from rmctl.controllers.planning.service_preview import preview_service
-from rmctl.controllers.planning.spares_preview import plan_spares
+from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.controllers.plugins.host import PluginHost as Plugins
 from rmctl.controllers.providers.agent_commands import Command
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
@@ -149,6 +146,7 @@ class Server:
             membership=cluster.membership if cluster else None,
             secrets=self._secrets,
         )
+        self._survival = SurvivalSweeper(self._store, self._environment, self._manager.fleet)
         definition_settings = settings.definitions
         self._definitions = DefinitionHost(
             self._store,
@@ -185,6 +183,7 @@ class Server:
         await asyncio.to_thread(self._manager.start)
         self._audit.start()
         self._catalogs.start()
+        self._survival.start()
         token = _listener_token(self._settings.directory) if http else ""
         if self._backups:
             self._backups.start()
@@ -261,6 +260,7 @@ class Server:
         """Stop reconciling and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
+        await asyncio.to_thread(self._survival.stop)
         if self._backups:
             await asyncio.to_thread(self._backups.stop)
         await asyncio.to_thread(self._audit.stop)
@@ -335,20 +335,11 @@ class Server:
             hosts=(*local_host_names(self._http), *settings.public_names),
             authority=self._authority,
             tokens={token: Caller("listener")} if token else {},
-            explain=lambda tx, job: explain(
-                tx, job, self._manager.fleet, self._store.listening_since(self._manager.started_at)
-            ),
-            copy_fleet=self._manager.fleet.copy_view,
-            scratch=lambda tx, bundles, view: fleet_after(tx, bundles, self._manager.fleet, view),
-            plan=lambda tx, bundle, traced, planned: preview(tx, bundle, self._manager.fleet, planned, traced=traced),
+            explain=lambda tx, job: explain(FleetReader(tx, self._manager.fleet, 0.0), job),
+            copy_fleet=self._manager.fleet.copy,
+            has_promises=lambda: bool(self._manager.fleet.promised_pools()),
             find_crowded=lambda tx, change: find_crowded(tx, change, self._manager.fleet),
-            plan_service=lambda tx, service, planned: preview_service(tx, service, self._manager.fleet, planned),
             criteria=self._manager.fleet.scheduling.criteria,
-            preview_reservation=lambda tx, reservation, planned: preview_reservation(
-                tx, reservation, self._manager.fleet, planned
-            ),
-            plan_spares=lambda tx, spares, planned: plan_spares(tx, spares, self._manager.fleet, planned),
-            preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),
             replay=lambda tx, event: replay(tx, event, self._manager.fleet),
             secrets=self._secrets,
             max_blob_bytes=settings.blobs.max_mib * MIB,

@@ -36,7 +36,7 @@ class FleetDomain:
 
 
 class FleetTrigger:
-    """Offers freed capacity to each pool's backlog, and periodically refreshes the pool and node totals."""
+    """Enqueues waiting jobs, offers freed capacity to each pool's backlog, and refreshes the pool and node totals."""
 
     def __init__(self, fleet: Fleet, environment: Environment) -> None:
         self._fleet = fleet
@@ -45,7 +45,8 @@ class FleetTrigger:
     @property
     def due_at(self) -> float:
         backlogs = list(self._fleet.backlogs.values())  # copied, since the dispatcher does not hold the write lock
-        return -math.inf if any(backlog.is_ready for backlog in backlogs) else self._totals.due_at
+        is_due = self._fleet.waiters.woken or any(backlog.is_ready for backlog in backlogs)
+        return -math.inf if is_due else self._totals.due_at
 
     def start_timer(self) -> bool:
         return self._totals.start_timer()
@@ -55,6 +56,7 @@ class FleetTrigger:
         self._totals.run(tx, busy=busy)
 
     def advance(self, tx: Tx) -> None:
+        self._fleet.waiters.enqueue(tx)
         for backlog in list(self._fleet.backlogs.values()):
             backlog.offer(tx)
 

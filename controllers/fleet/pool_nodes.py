@@ -23,6 +23,13 @@ class PoolNodes:
         for node in nodes:
             self.put(node)
 
+    def copy(self) -> PoolNodes:
+        other = PoolNodes()
+        other.by_name = dict(self.by_name)
+        other._pools.update((pool, dict(nodes)) for pool, nodes in self._pools.items())
+        other._silent.update((pool, dict(nodes)) for pool, nodes in self._silent.items())
+        return other
+
     def put(self, node: Node) -> None:
         self.drop(node.name)
         self.by_name[node.name] = self._pools[node.spec.pool][node.name] = node
@@ -43,6 +50,8 @@ class PoolNodes:
 
     def silence_around(self, node: Node, now: float) -> Silence:
         """Return the number of nodes in this node's pool, and the names of the other nodes that are unresponsive."""
-        node_name, pool = node.name, node.spec.pool
-        names = [name for name, until in self._silent[pool].items() if now < until and name != node_name]
+        return self.silence_of(node.spec.pool, now, node.name)
+
+    def silence_of(self, pool: str, now: float, excluded: str = "") -> Silence:
+        names = [name for name, until in self._silent[pool].items() if now < until and name != excluded]
         return Silence(len(self._pools[pool]), tuple(names))

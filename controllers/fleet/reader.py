@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from rmctl.controllers.fleet.node_loss import Silence
@@ -13,12 +14,13 @@ from rmctl.controllers.scheduling import slot_order
 from rmctl.controllers.scheduling.current_catalogs import current_catalogs
 from rmctl.controllers.scheduling.queue_totals import queue_status
 from rmctl.controllers.scheduling.settings import Scheduling
-from rmctl.controllers.scheduling.turn import Contender, Turn
+from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.template import Template
@@ -38,7 +40,8 @@ from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskSta
 from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
-from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
+from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, survival, volumes
+from rmctl.store.capacity.survival import Verdict
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
@@ -147,16 +150,12 @@ class FleetReader(Reader):
         return self._fleet.backlog(pool).job_count
 
     def is_outranked(self, job: Job | Reservation) -> bool:
-        """Return True if a job ahead of this one in the backlog may fit on a node. Always False in a preview."""
-        return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid, self.now)
+        """Return True if a job ahead of this one in the backlog may fit on a node."""
+        return self._fleet.backlog(job.spec.pool).is_outranked(job.uid, self.now)
 
     def turn(self, resource: Job | Reservation) -> Turn | None:
         """Return the resource's standing in its pool's queue, or None if the pool has no `queue`."""
         return self._fleet.backlog(resource.spec.pool).turn(resource, self.now, in_order=self._tx.writable)
-
-    def nominees(self, pool: str) -> Sequence[Contender]:
-        """Return the pool's jobs and reservations that have a nomination."""
-        return self._fleet.backlog(pool).nominees
 
     def queue_status(self, pool: str) -> PoolQueueStatus | None:
         return queue_status(self._fleet.backlog(pool), pool, self.now)
@@ -233,9 +232,18 @@ class FleetReader(Reader):
         overdue = scheduled_backups.find_overdue(self._tx) if project is None else None
         return problems if overdue is None else sorted([*problems, overdue], key=lambda problem: problem.since)
 
+    def survival(self, pool: Pool) -> Verdict | None:
+        return survival.find(self._tx, pool)
+
     def scheduling(self) -> Scheduling:
         """Return the server's placement settings."""
         return self._fleet.scheduling
+
+    @contextmanager
+    def planning(self) -> Iterator[Fleet]:
+        """Block write transactions, so that the fleet cannot change."""
+        with self._fleet.planning():
+            yield self._fleet
 
     def fleet(self) -> FleetView:
         """Return the shared fleet view. `Facts.seen` records its version, so that a reconcile can be replayed."""

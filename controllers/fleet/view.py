@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,6 +11,7 @@ from typing import Any
 
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.status_index import StatusIndex
+from rmctl.controllers.fleet.waiters import Waiters
 from rmctl.controllers.scheduling.backlog import Backlog, Pending
 from rmctl.controllers.scheduling.conversions import claim_of, node_devices_of, spare_of
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
@@ -22,6 +24,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import Needs, NodeService, NodeServiceSpec, owner_on
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import UNUSABLE, Allocation
 from rmctl.store import changes, nodes, resource_rows, resources
@@ -38,12 +41,13 @@ from rmctl.store.notifications import (
     ResourceDeleted,
     ResourceWritten,
     RoomSet,
+    StateChanged,
 )
 from rmctl.store.store import Store
 
 VIEW_NOTIFICATIONS = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
-) | {CatalogChanged, JobOutranked}
+) | {CatalogChanged, JobOutranked, StateChanged}
 """The notification types that update the view."""
 
 
@@ -80,6 +84,7 @@ class Fleet:
         self._placements = 0
         self.backlogs: dict[str, Backlog] = {}
         """Keyed by pool."""
+        self.waiters = Waiters()
         self._services: dict[str, tuple[NodeServiceSpec, Needs]] = {}
         """The node services whose requirements have been computed, keyed by name."""
         self._preempting: dict[str, Reservation] = {}
@@ -133,16 +138,32 @@ class Fleet:
         """Return the view's version for replays: the latest revision and placement log entry that it reflects."""
         return {"revision": self._revision, "placements": self._placements}
 
+    def promised_pools(self) -> list[str]:
+        """Return the pools that have `survive`. The caller need not hold the lock."""
+        return sorted(name for name, spec in tuple(self._pools.items()) if spec.survive is not None)
+
     def backlog(self, pool: str) -> Backlog:
         if pool not in self.backlogs:
             may_reject = any(plugin.filters or plugin.pickers or plugin.admit for plugin in self.scheduling.plugins)
             self.backlogs[pool] = Backlog(self.view, pool, by_name=may_reject)
         return self.backlogs[pool]
 
-    def copy_view(self) -> FleetView:
-        """Return a copy of the current view."""
+    def copy(self) -> Fleet:
+        """Return an independent copy, which follows no store until `attach` is called."""
         with self.planning():
-            return self.view.copy()
+            other = copy.copy(self)
+            vars(other).update(
+                (name, value.copy()) for name, value in vars(self).items() if isinstance(value, dict | set)
+            )
+            other.view, other.nodes, other.waiters = self.view.copy(), self.nodes.copy(), self.waiters.copy()
+            other.backlogs = {pool: backlog.copy(other.view) for pool, backlog in self.backlogs.items()}
+            other.touched = set()
+        return other
+
+    def attach(self, store: Store) -> None:
+        """Follow a store that has the same state as this fleet."""
+        self._store = store
+        store.add_follower(self)
 
     def pending_reservations(self, pool: str) -> tuple[Reservation, ...]:
         """Return the pool's pending reservations, oldest first."""
@@ -181,6 +202,8 @@ class Fleet:
         for job in (*resource_rows.list_pending(tx, "job"), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._update_backlog(job)
+            self.waiters.put(job.ref, job.status.wait if isinstance(job, Job) else None)
+        self.waiters.wake_all()
         for backlog in self.backlogs.values():
             backlog.unblock()
 
@@ -190,12 +213,14 @@ class Fleet:
             notification for notification in notifications if type(notification) in VIEW_NOTIFICATIONS
         ]:
             match notification:
-                case ResourceWritten(resource=resource):
+                case ResourceWritten(resource=resource, before=before):
                     self._revision = max(self._revision, resource.resource_version)
                     self._on_written(resource)
+                    self.waiters.written(resource, before)
                 case ResourceDeleted(resource=resource, revision=revision):
                     self._revision = max(self._revision, revision)
                     self._on_deleted(resource)
+                    self.waiters.deleted(resource.ref)
                 case Reserved(allocation=allocation):
                     self._placements = max(self._placements, notification.number)
                     self.view.put_claim(claim_of(allocation))
@@ -204,6 +229,7 @@ class Fleet:
                     self._placements = max(self._placements, notification.number)
                     self.view.drop_claim(allocation.id)
                     self._touch(allocation)
+                    self.waiters.wake(allocation.owner)
                     released.append(allocation)
                 case RoomSet(node=name, room=capacity):
                     self._capacities[name] = capacity
@@ -217,10 +243,11 @@ class Fleet:
                     self._blocks[name] = reasons
                     self.touched.add(("node", name))
                     self._refresh_node(name)
+                    self.waiters.wake(Ref("node", name))
                 case NodeReported(facts=facts):
-                    self._facts[facts.node] = facts
-                    self._unconnected.discard(facts.node)
-                    self._refresh_node(facts.node)
+                    self._on_reported(facts)
+                case StateChanged(ref=ref):
+                    self.waiters.wake(ref)
                 case CatalogChanged(pool=pool):
                     self.backlog(pool).unblock()
                 case JobOutranked(pool=pool, uid=uid):
@@ -229,6 +256,15 @@ class Fleet:
                     pass
         for allocation in released:  # last, so that it also applies to jobs that just became pending
             self.backlog(allocation.pool).unblock(allocation)
+
+    def _on_reported(self, facts: NodeFacts) -> None:
+        node = self.nodes.by_name.get(facts.node)
+        if node is not None and facts.node in self._unconnected:
+            self.waiters.wake(Ref("pool", node.spec.pool))
+        self._facts[facts.node] = facts
+        self._unconnected.discard(facts.node)
+        self._refresh_node(facts.node)
+        self.waiters.wake(Ref("node", facts.node))
 
     def _on_written(self, resource: Any) -> None:
         match resource:

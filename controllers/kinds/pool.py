@@ -36,8 +36,11 @@ from rmctl.resources.kinds.pool_queue import PoolQueueStatus
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
+from rmctl.store.capacity import survival
 from rmctl.store.capacity.machines import clear_unavailable
+from rmctl.store.capacity.survival import Verdict
 from rmctl.store.catalogs import drop as drop_catalogs
+from rmctl.store.db.transaction import Tx
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
 MAX_NAMED_TYPES = 3
@@ -79,17 +82,23 @@ class PoolView:
     spares: SparePool | None = None
     recommendations: Sequence[Recommendation] = ()
     """The active rebalance recommendations."""
+    survival: Verdict | None = None
 
     @property
     def supply(self) -> Supply:
         return Supply(self.catalogs, self.launch_backoffs, sum(cost.per_hour for cost in self.costs.values()))
 
 
+def _drop_rows(tx: Tx, pool: Pool) -> None:
+    drop_catalogs(tx, pool.name)
+    survival.drop(tx, pool.name)
+
+
 class PoolController:
     kind = "pool"
     hooks = Hooks[Pool](
         spec=lambda tx, pool: clear_unavailable(tx, pool.name),  # the provider may accept the new spec
-        removal=lambda tx, pool: drop_catalogs(tx, pool.name),
+        removal=_drop_rows,
     )
 
     def observe(self, resource: Pool, reader: FleetReader) -> PoolView:
@@ -111,6 +120,7 @@ class PoolController:
             launch_backoffs=reader.launch_backoffs(resource.name),
             costs=reader.costs(resource.name),
             spares=reader.by_name(SparePool, resource.name),
+            survival=reader.survival(resource),
         )
 
     def decide(self, resource: Pool, view: PoolView, facts: Facts) -> Decision:
@@ -132,6 +142,7 @@ class PoolController:
             *_churn(resource, reclaims, recommendations),
             *retained_volumes.pool_conditions(view.nodes),
             *catalog_conditions(resource, view.catalogs),
+            *(() if resource.spec.survive is None else (_survives(view.survival),)),
         )
         status = PoolStatus(
             observed_generation=resource.generation,
@@ -157,6 +168,12 @@ class PoolController:
         changed = resource.generation != resource.status.observed_generation
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
         return Decision(status, enqueue=wake, requeue_after=min(checks, default=None))
+
+
+def _survives(verdict: Verdict | None) -> Condition:
+    if verdict is None:
+        return condition("Survives", None, "NotYet", "has not been checked against `survive` yet")
+    return condition("Survives", verdict.holds, verdict.reason, verdict.message)
 
 
 def _reclaims(pool: Pool, nodes: Iterable[Node], now: float) -> tuple[Reclaim, ...]:
@@ -355,6 +372,7 @@ def _conditions(
             *([waiting] if waiting else []),
         ]
         parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
+        parts += ["`survive` is not met"] if view.survival is not None and view.survival.holds is False else []
         yield condition("Ready", True, "HasCapacity", ", ".join(parts) + all_notes)
     else:
         join = f"has no nodes. Run `rmctl node join NAME --pool {pool.name}` to get a join command"

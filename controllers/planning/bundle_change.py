@@ -1,27 +1,21 @@
-"""Compares a changed bundle's current and desired jobs, to compute freed capacity and warnings."""
+"""Compares a changed bundle's current and desired jobs, to warn about its consequences."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.jobs import desired_document
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.kinds.job.array.view import is_new
-from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, restarts, template_names
+from rmctl.controllers.workloads.expansion import ExpectedJob, expand, needs_new_instance, template_names
 from rmctl.controllers.workloads.one_offs import jobs_in_force
-from rmctl.controllers.workloads.peers import restarts_for_peers
-from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.template import Template
-from rmctl.store.db.transaction import Tx
 
 
 @dataclass(frozen=True)
@@ -46,11 +40,6 @@ class BundleChange:
             for name, desired in self._by_name.items()
         }
         return plan_rollout(self.bundle, self.expected, documents, BundleView(tuple(self.jobs.values())), self.now)
-
-    @property
-    def held(self) -> frozenset[str]:
-        """The names of the jobs whose restart the rollout postpones until the other jobs are ready."""
-        return self.rollout.held
 
     @cached_property
     def updated(self) -> tuple[tuple[Job, JobSpec], ...]:
@@ -88,52 +77,9 @@ class BundleChange:
     def _by_name(self) -> Mapping[str, ExpectedJob]:
         return {desired.key.wire: desired for desired in self.expected}
 
-    def restarts(self, desired: ExpectedJob) -> bool:
-        """Return True if the change terminates the job's current instance."""
-        job = self.jobs.get(desired.key.wire)
-        return job is not None and restarts(job.spec, desired.spec, job.status.run_fingerprint)
-
-    def restarts_in_place(self, job: Job) -> bool:
-        """Return True if the job must restart on its current node because a peer address that it uses will change."""
-        current = [other.spec for other in self.jobs.values() if not other.deleting]
-        return restarts_for_peers(job.spec, current, [desired.spec for desired in self.expected])
-
-    def released_immediately(self) -> Iterator[Job]:
-        """Yield the jobs that free their capacity as soon as the change is applied.
-
-        These are the jobs that the rollout restarts without waiting, and those that the change removes, which give way
-        if another job of the bundle needs their capacity.
-        """
-        expected = self._by_name
-        for name, job in self.jobs.items():
-            if name not in expected or (name not in self.held and self.restarts(expected[name])):
-                yield job
-
 
 def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
     templates = {template.name: template.spec for template in named if template is not None}
     jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
     return BundleChange(bundle, expand(bundle.name, bundle.spec, templates), jobs, reader.now)
-
-
-def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:
-    """Return a copy of the fleet from which the jobs that these bundle changes stop immediately have been removed.
-
-    If `view` is given, it is modified in place, and must be a copy of the fleet that matches the transaction's
-    snapshot. Otherwise, a new copy is taken.
-    """
-    reader, view = PlanReader(tx, fleet), fleet.copy_view() if view is None else view
-    for bundle in bundles:
-        for job in read_change(reader, bundle).released_immediately():
-            release(reader, job, view)
-    return PlannedFleet(view)
-
-
-def release(reader: FleetReader, job: Job, view: FleetView) -> None:
-    for allocation in reader.allocations(uid=job.uid):
-        view.drop_claim(allocation.id)
-
-
-def keeps_running(node: str) -> str:
-    return f"would keep running on {node} with its old spec until the new one fits"

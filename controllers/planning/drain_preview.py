@@ -1,32 +1,37 @@
-"""Previews what a drain would do to each job on a set of nodes, without changing anything."""
+"""Reads from a sandbox what a drain would do to each job on a set of nodes."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.fleet.volumes import list_users
 from rmctl.controllers.kinds.drain import report
 from rmctl.controllers.kinds.drain.jobs import ObservedJob, name_of
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
-from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
-from rmctl.controllers.kinds.drain.view import observe_jobs, read_placement_inputs
+from rmctl.controllers.kinds.drain.targets import MoveTarget
+from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
+from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
+from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads import disruption
 from rmctl.controllers.workloads.disruption import Urgency
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
+from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.names import Ref
-from rmctl.store.db.transaction import Tx
+from rmctl.resources.names import Ref, job_ref
 
+MIN_OUTAGE_SECONDS = 5.0
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
     "NoFit": "no other node fits",
     "Pinned": "pinned to a drained node",
@@ -57,44 +62,69 @@ class _Planned:
     preview: DrainedJobPreview
 
 
-def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -> Document:
-    """Preview the drain, planning the nodes' jobs one at a time as if all the nodes were cordoned.
+def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document:
+    """Drain the nodes in the sandbox, and return {jobs, warnings}.
 
     `warnings` lists the outages that a forced drain would cause, and the reservations and volumes left behind.
     """
-    with fleet.planning():
-        reader = FleetReader(tx, fleet, 0.0)
-        terms = {name: _terms(name, spec, reader) for name in nodes}
-        owners = {
-            name: sorted({allocation.owner for allocation in reader.allocations(node=name) if not allocation.service})
-            for name in terms
-        }
-        jobs = {name: observe_jobs([ref for ref in owners[name] if ref.kind == "job"], (), reader) for name in terms}
-        obstacles = {
-            ref: obstacle for name in terms for ref, obstacle in find_obstacles(jobs[name], terms[name]).items()
-        }
-        moving = [
-            seen.job
-            for name in terms
-            for seen in jobs[name]
-            if seen.job
-            and seen.needs_target(name)
-            and seen.ref not in obstacles
-            and not terms[name].volume_move_of(seen.ref)
-        ]
-        plans = replace(read_placement_inputs(moving, reader), fleet=fleet.view.copy())
-        staying = [warning for name in terms for warning in _reservation_warnings(name, owners[name], reader)]
-        staying += [warning for name in terms for warning in _volume_warnings(terms[name], owners[name], reader)]
-    places = find_targets(moving, plans, tuple(terms), tx.now)
-    planned = [
-        _Planned(seen, terms[name], _preview(seen, terms[name], places.get(seen.ref), obstacles.get(seen.ref)))
-        for name in terms
-        for seen in jobs[name]
-    ]
-    return {
-        "jobs": [asdict(job.preview) for job in planned],
-        "warnings": [*(_outage_warnings(planned) if spec.force else ()), *staying],
+    terms = sandbox.read(lambda reader: [_terms(name, spec, reader) for name in nodes])
+    jobs, staying = sandbox.read(partial(_observe, terms))
+    obstacles = {
+        ref: obstacle for node in terms for ref, obstacle in find_obstacles(jobs[node.spec.node], node).items()
     }
+    stuck: dict[Ref, Obstacle] = {}
+
+    def note_stuck_jobs(reconcile: Reconcile) -> None:
+        entries = reconcile.decision.status.jobs if isinstance(reconcile.decision.status, DrainStatus) else ()
+        for job in entries:
+            if job.obstacle is not None:
+                stuck[job_ref(job.job_id, job.project)] = Obstacle(job.obstacle, job.reason)
+
+    def outcome_of(seen: ObservedJob, node: str) -> tuple[MoveTarget | None, Obstacle | None]:
+        """A move that was given a target may still have been called off."""
+        obstacle, late = obstacles.get(seen.ref), stuck.get(seen.ref)
+        if not seen.needs_target(node):
+            return None, obstacle
+        taken = [allocation.node for allocation in sandbox.jobs[seen.ref].allocations if allocation.node not in nodes]
+        has_stayed = node in sandbox.fleet.view.nodes_of(owner_of(seen.ref))
+        if taken and not (has_stayed and late):
+            return MoveTarget(sandbox.launches.describe(taken[-1])), obstacle if spec.force else None
+        if late is not None and late.reason == "NoFit":
+            return MoveTarget(None, late.message), obstacle
+        return None, obstacle or (late if has_stayed else None)
+
+    sandbox.on_reconcile.append(note_stuck_jobs)
+    siblings = (other for on_node in jobs.values() for seen in on_node for other in seen.siblings)
+    sandbox.enqueue(sorted({job.ref for job in siblings if _is_restarting(job)}))
+    document = spec.model_dump(mode="json", by_alias=True, exclude={"node"}, exclude_unset=True)
+    sandbox.write(lambda tx: [drains.request(tx, name, document) for name in nodes])
+    sandbox.settle()
+    planned = [
+        _Planned(seen, node, _preview(seen, node, *outcome_of(seen, node.spec.node), sandbox))
+        for node in terms
+        for seen in jobs[node.spec.node]
+    ]
+    outages = _outage_warnings(planned, sandbox) if spec.force else ()
+    incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
+    return {"jobs": [asdict(job.preview) for job in planned], "warnings": [*outages, *staying], **incomplete}
+
+
+def _is_restarting(job: Job) -> bool:
+    """Return True if the job is in a backoff, after which it can be expected to run."""
+    loop = conditions.find(job.status.conditions, "CrashLooping")
+    return job.status.phase == "backoff" and (loop is None or loop.status != "True")
+
+
+def _observe(nodes: Sequence[DrainContext], reader: FleetReader) -> tuple[dict[str, Sequence[ObservedJob]], list[str]]:
+    """Return each node's jobs, and the warnings about what would stay behind."""
+    jobs: dict[str, Sequence[ObservedJob]] = {}
+    warnings: list[str] = []
+    for terms in nodes:
+        name = terms.spec.node
+        owners = sorted({allocation.owner for allocation in reader.allocations(node=name) if not allocation.service})
+        jobs[name] = observe_jobs([ref for ref in owners if ref.kind == "job"], (), reader)
+        warnings += (*_reservation_warnings(name, owners, reader), *_volume_warnings(terms, owners, reader))
+    return jobs, warnings
 
 
 def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
@@ -133,7 +163,7 @@ def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetRe
 
 
 def _preview(
-    seen: ObservedJob, terms: DrainContext, place: MoveTarget | None, obstacle: Obstacle | None
+    seen: ObservedJob, terms: DrainContext, place: MoveTarget | None, obstacle: Obstacle | None, sandbox: Sandbox
 ) -> DrainedJobPreview:
     node = terms.spec.node
     preview = DrainedJobPreview(node, name_of(seen), seen.ref.project)
@@ -145,6 +175,8 @@ def _preview(
             warning=_obstacle_warning(seen, terms, obstacle),
             obstacle=obstacle.reason,
         )
+    if volume_move := terms.volume_move_of(seen.ref):
+        return replace(preview, reason=f"will move with {volume_move.volume.ref}")
     if place is not None:
         return replace(
             preview,
@@ -154,8 +186,6 @@ def _preview(
             warning=_grace_warning(seen, terms),
             obstacle="NoFit" if place.node is None else None,
         )
-    if volume_move := terms.volume_move_of(seen.ref):
-        return replace(preview, reason=f"will move with {volume_move.volume.ref}")
     move = seen.active_migration
     if move is not None and move.status.target_node not in (None, node):
         return replace(preview, target=move.status.target_node, reason=f"is already being moved by {move.ref}")
@@ -163,6 +193,9 @@ def _preview(
         return replace(preview, reason="is being deleted")
     if not seen.job.spec.active:
         return replace(preview, reason="was stopped with `rmctl stop` and will not be restarted elsewhere")
+    if seen.needs_target(node):
+        late = f"would still be waiting for its turn after {format_duration(terms.timeout_seconds)}"
+        return replace(preview, reason=f"is undecided: {sandbox.problem}" if sandbox.problem else late)
     return replace(preview, reason="is not running and will start elsewhere")
 
 
@@ -193,7 +226,7 @@ def _grace_warning(seen: ObservedJob, terms: DrainContext) -> str:
     return f"may take {format_duration(grace)} to stop (stopGraceSeconds), {lasts}"
 
 
-def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
+def _outage_warnings(planned: Sequence[_Planned], sandbox: Sandbox) -> Iterator[str]:
     """Yield warnings that name the bundle entries that a forced drain would leave without a ready job.
 
     Entries whose outage has the same cause share one warning.
@@ -204,7 +237,7 @@ def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
         job = drained.seen.job
         if job is None or not job.spec.active or job.spec.runs_to_completion or not disruption.is_serving(job):
             continue
-        outage = _outage(drained, job, by_uid)
+        outage = _outage(drained, job, by_uid, sandbox)
         if outage:
             project = "" if job.project == "default" else f" in project {job.project}"
             entries.setdefault(outage, {})[f"{job.spec.bundle}/{job.spec.entry}{project}"] = None
@@ -212,7 +245,7 @@ def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
         yield f"no job in {report.join_names(list(names))} will be {outage}"
 
 
-def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str:
+def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned], sandbox: Sandbox) -> str:
     """Describe the outage that draining this job would cause for its bundle entry, or return "" if there is none.
 
     The text completes the sentence "no job in ENTRY will be …".
@@ -223,6 +256,16 @@ def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str
         return ""
     if all(planned[member.uid].preview.obstacle in CANNOT_RESTART for member in serving):
         return f"running: {CANNOT_RESTART[drained.preview.obstacle]}"
+    histories = [sandbox.jobs[member.ref] for member in serving]
+    if all(
+        history.down_at and history.allocations[-1:] and history.allocations[-1].node in sandbox.launches
+        for history in histories
+    ):
+        gap = min(history.ready_at or math.inf for history in histories) - max(
+            history.down_at or 0 for history in histories
+        )
+        if MIN_OUTAGE_SECONDS < gap < math.inf:
+            return f"ready for about {format_duration(round(gap))}: the drain ends before a new instance has booted"
     if peers and not drained.terms.timeout_seconds:
         return "ready until a job has restarted elsewhere"
     verdict = check_disruption(drained.seen, job, drained.terms)

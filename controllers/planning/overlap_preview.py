@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import BundleChange
-from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, schedule
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.pool import Pool
@@ -17,7 +18,7 @@ from rmctl.store.db.transaction import Tx
 
 def find_crowded(tx: Tx, change: BundleChange, fleet: Fleet) -> frozenset[str]:
     """Return the names of the `overlap` and `handover` jobs whose new instance fits only in place of the old one."""
-    reader = PlanReader(tx, fleet)
+    reader = FleetReader(tx, fleet, 0.0)
     return frozenset(
         job.name
         for job, desired in change.updated
@@ -26,7 +27,7 @@ def find_crowded(tx: Tx, change: BundleChange, fleet: Fleet) -> frozenset[str]:
     )
 
 
-def _fits_only_in_place(reader: PlanReader, fleet: Fleet, change: BundleChange, job: Job, desired: JobSpec) -> bool:
+def _fits_only_in_place(reader: FleetReader, fleet: Fleet, change: BundleChange, job: Job, desired: JobSpec) -> bool:
     pool = reader.by_name(Pool, desired.pool)
     if pool is None or job.status.node is None:
         return False
@@ -39,6 +40,5 @@ def _fits_only_in_place(reader: PlanReader, fleet: Fleet, change: BundleChange, 
             request_for(job.ref, desired, siblings, view, excluded=excluded, now=reader.now, pin=job.data_node)
             for excluded in ({job.status.node: "it is running the old instance"}, {})
         )
-        return not provisioner.assign(elsewhere, view, "planned").placed and bool(
-            provisioner.assign(anywhere, view, "planned").placed
-        )
+        fits = (schedule([Ask(request, "planned")], view, provisioner).placed for request in (elsewhere, anywhere))
+        return not next(fits) and bool(next(fits))

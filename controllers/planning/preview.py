@@ -1,73 +1,50 @@
-"""Runs the placer outside a reconcile, to explain why a job is pending and preview where a bundle would run."""
+"""Reads from a sandbox where the jobs of a changed bundle or node service would run."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
-from rmctl.controllers.cloud.launch_limits import unbounded_array_tiers
 from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.bundle.status import has_failed
-from rmctl.controllers.kinds.job.conversions import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
-from rmctl.controllers.kinds.job.view import JobView, Sibling
+from rmctl.controllers.kinds.job.scheduling import seed_of
+from rmctl.controllers.kinds.node_service import NodeServiceController
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.planning import array_preview
-from rmctl.controllers.planning.bundle_change import BundleChange, keeps_running, read_change, release
-from rmctl.controllers.planning.dependency_preview import allocations_of, describe_waits, ended_entries
-from rmctl.controllers.planning.gang_preview import NOT_PLACED, book_other_members, choose_nodes, partial_gangs
-from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
-from rmctl.controllers.planning.queue_position import describe_holds, describe_position, suggest_backfill
-from rmctl.controllers.planning.queue_preview import check_gang, check_job, job_turn
-from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.scheduling.backlog import is_unschedulable
+from rmctl.controllers.planning.bundle_change import read_change
+from rmctl.controllers.planning.explanation import advice_of, explain
+from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
+from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.queue_messages import describe_queued
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, schedule
+from rmctl.controllers.workloads.dependencies import awaits_dependencies
 from rmctl.controllers.workloads.disruption import is_serving
-from rmctl.controllers.workloads.expansion import ExpectedJob, needs_new_instance
-from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
-from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
-from rmctl.placement.explain.suggestions import Suggestion, would_fit
-from rmctl.placement.explain.trace import Trace, describe_plan, format_trace, random_candidates, trace, trace_of
-from rmctl.placement.filters import Rejection
+from rmctl.controllers.workloads.expansion import needs_new_instance, restarts
+from rmctl.controllers.workloads.service_jobs import document_on, expand_service
+from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, claim_for
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import describe_plan, format_trace, trace_of
 from rmctl.placement.request import CAPABILITY_PREFIX
-from rmctl.placement.usage import demand_of
-from rmctl.resources.commands import Name, command, quoted
+from rmctl.resources import conditions
+from rmctl.resources.commands import Name, quoted
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
+from rmctl.resources.kinds.job_dependencies import GOAL_VERBS, EntryKey
 from rmctl.resources.kinds.job_entry import Schedule
+from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.records.local_times import format_local_time, format_local_times
-from rmctl.store.db.transaction import Tx
+from rmctl.resources.values import changed
 
 SHOWN_TIMES = 3
-PLANNED = "planned"
-"""The placeholder identity for instances that are only previewed, never launched."""
-
-
-@dataclass(frozen=True)
-class Explanation:
-    """Why a job can or cannot be placed.
-
-    `nodes` pairs each node with the reasons it was rejected or, if there are none, with its verdict. `would_fit` lists
-    changes that would make the job schedulable, each verified by a trial placement.
-    """
-
-    message: str
-    nodes: tuple[tuple[str, str], ...]
-    would_fit: tuple[Suggestion, ...]
-    command: str | None = None
-    """The first command suggested in `would_fit`."""
-    rejections: tuple[Rejection, ...] = ()
-    """The rejected nodes, each with the first filter that rejected it."""
-    position: str = ""
-    """For a queued job, its position in the queue and what it is waiting for."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +59,7 @@ class Preview:
     tier: str | None
     message: str
     outcome: str = "unschedulable"
-    """One of runs, completed, dropped, restarts, placed, provision, scheduled, queued or unschedulable."""
+    """One of runs, completed, dropped, restarts, placed, provision, scheduled, queued, unschedulable or unknown."""
     would_fit: tuple[str, ...] = ()
     tree: str = ""
     missing: tuple[str, ...] = ()
@@ -90,7 +67,7 @@ class Preview:
     reservation: str | None = None
     """The reservation whose capacity the job would use."""
     drawn: tuple[str, ...] = ()
-    """The equally ranked nodes, including `node`, from which the placer picks at random."""
+    """The equally ranked nodes, including `node`, among which the job's name decides."""
     machine: str | None = None
     """The placeholder name of the new instance that the job would run on, if one would be launched."""
     pulls: str = ""
@@ -107,322 +84,316 @@ class Preview:
     """What would happen to a running job that does not fit. Each warning is worded to follow the job's name."""
 
 
-def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
-    """Run the placer for this job as if it had no allocations. Returns None if its pool does not exist."""
-    with fleet.planning():
-        reader = FleetReader(tx, fleet, server_started_at)
-        pool = reader.by_name(Pool, job.spec.pool)
-        if pool is None:
-            return None
-        view = fleet.view.copy()
-        for allocation in reader.allocations(uid=job.uid):
-            view.drop_claim(allocation.id)
-        specs = [
-            SiblingSpec.of(other) for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid
-        ]
-        siblings = tuple(Sibling(sibling.ref, sibling) for sibling in specs)
-        request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
-        backlog = fleet.backlog(pool.name)
-        position, turn = describe_position(backlog, job, request, tx.now), backlog.turn(job, tx.now)
-    if turn is not None and not job.spec.node_service:
-        demand = demand_of([request] * (job.spec.gang_size or 1))
-        if too_large := turn.find_too_large(demand):
-            return Explanation(too_large.message, (), (), command("edit", job.belongs_to))
-        if position and turn.exceeded_limit(request, demand, view):
-            return Explanation(position, (), (), position=position)
-        for claim in () if is_unschedulable(job) else turn.held_claims():
-            view.put_claim(claim)
-    provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
-    policy = provisioner.policy
-    me = SiblingSpec(job.ref, job.spec)
-    missing = 1 + (book_other_members(me, specs, view, policy, tx.now) if job.spec.gang_size else 0)
-    request, result, *_ = schedule([Ask(request, PLANNED)], view, provisioner, ranked=None)
-    job_trace = trace_of(result, request, view, policy)
-    backfill = suggest_backfill(reader, job, pool, request, view, policy)
-    if position and turn is not None:
-        nodes = _nodes(job_trace, describe_holds(turn, request))
-        return Explanation(job_trace.message, nodes, backfill, None, result.rejections, position)
-    suggestions = (*backfill, *would_fit(request, view, policy, size=missing))
-    first_step = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
-    return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, first_step, result.rejections)
+class _Subject(NamedTuple):
+    """A job that the plan reports on. `before` and `node` describe it as it is now."""
+
+    ref: Ref
+    spec: JobSpec
+    siblings: Sequence[SiblingSpec]
+    """The jobs of its bundle, including itself."""
+    before: Job | None
+    node: str | None
+
+    @property
+    def name(self) -> str:
+        return job_display_name(self.ref.name)
+
+    @property
+    def is_changed(self) -> bool:
+        return self.before is None or restarts(self.before.spec, self.spec, self.before.status.run_fingerprint)
 
 
-def _nodes(job_trace: Trace, holds: dict[str, str]) -> tuple[tuple[str, str], ...]:
-    rows = []
-    for node in job_trace.nodes:
-        held = (holds[node.node],) if node.refusals and node.node in holds else ()
-        rows.append((node.node, "; ".join((*node.refusals, *held)) or node.verdict))
-    return tuple(rows)
+class _Probe(NamedTuple):
+    result: Granted | NoFit
+    pool: Pool
+    policy: PoolPolicy
+    tree: str
 
 
-def _suggested(suggestion: Suggestion) -> str:
-    return f"{suggestion.text}: {suggestion.command}" if suggestion.command else suggestion.text
+class JobPreviews:
+    """Create it before the sandbox runs, and then call `run`."""
 
+    def __init__(self, sandbox: Sandbox, owners: Sequence[Bundle | NodeService], *, traced: bool = False) -> None:
+        self._sandbox, self._traced = sandbox, traced
+        self._by_owner = sandbox.read(lambda reader: {owner.ref: list(_subjects(reader, owner)) for owner in owners})
+        self._open = {subject.ref: subject for subjects in self._by_owner.values() for subject in subjects}
+        self._answers: dict[Ref, Preview] = {}
+        self._decisions: dict[Ref, tuple[Mapping[str, Any], str]] = {}
+        """The payload and the trace of each job's latest placement."""
+        self._advice: tuple[object, tuple[str, ...]] = None, ()
+        """The latest advice, and the request or job that it is for."""
+        self._reservations: dict[Ref, str] = {}
+        """The reservation that each job has had to wait for."""
+        sandbox.on_reconcile.append(self._note_decision)
+        sandbox.read(self._answer_cron_jobs)
+        sandbox.enqueue([*self._by_owner, *self._open])
 
-def preview(
-    tx: Tx, bundle: Bundle, fleet: Fleet, planned: PlannedFleet, *, traced: bool = False
-) -> tuple[Preview, ...]:
-    """Preview where each of the bundle's jobs would run. Unchanged jobs stay on their current nodes.
+    def run(self) -> dict[Ref, list[Preview]]:
+        """Return the previews for each owner. A job that other jobs wait for is assumed to complete."""
+        sandbox = self._sandbox
+        sandbox.settle()
+        while awaited := sandbox.read(self._answer_settled_jobs):
+            sandbox.complete(awaited)
+            sandbox.settle()
+        sandbox.read(self._answer_held_jobs)
+        return {owner: list(map(self._finish, subjects)) for owner, subjects in self._by_owner.items()}
 
-    Jobs are placed one at a time, and each claims its capacity in `planned`, which must come from `fleet_after`. If
-    the rollout postpones a job's restart, the job keeps its current allocation until the other jobs have been placed.
-    """
-    reader = PlanReader(tx, fleet)
-    change = read_change(reader, bundle)
-    active = [desired for desired in change.expected if _active(change, desired)]
-    in_order = sorted(active, key=lambda desired: len(ended_entries(reader, bundle, desired)))
-    last = [desired for desired in in_order if desired.key.wire in change.held]
+    def _note_decision(self, reconcile: Reconcile) -> None:
+        subject, decision = self._open.get(reconcile.resource.ref), reconcile.decision
+        reserved = [change.allocation.owner for change in decision.ledger_changes if isinstance(change, Reserve)]
+        wait = decision.status.wait if isinstance(decision.status, JobStatus) else None
+        if wait is not None and wait.reason == "Reservation":
+            self._reservations[reconcile.resource.ref] = wait.on[0]
+        if subject is not None and reserved:
+            payload = next((event.payload for event in decision.events if event.type == "PlacementDecision"), {})
+            for member in filter(None, map(self._open.get, dict.fromkeys(reserved))):
+                self._decisions[member.ref] = (
+                    payload if member is subject else {},
+                    self._trace(reconcile.reader, member),
+                )
 
-    def place(desired: ExpectedJob) -> Preview:
-        with planned.view.without(allocations_of(ended_entries(reader, bundle, desired), bundle.project, planned.view)):
-            result = _preview_job(reader, bundle, desired, change, planned, traced=traced)
-        return replace(result, waits_for=", ".join(describe_waits(reader, bundle, change, desired)))
+    def _answer_cron_jobs(self, reader: FleetReader) -> None:
+        for subject in [subject for subject in self._open.values() if subject.spec.is_cron]:
+            probe = self._probe(reader, self._open.pop(subject.ref))
+            self._answers[subject.ref] = _no_pool(subject) if probe is None else _scheduled(subject, probe, reader.now)
 
-    placed = {desired.key: place(desired) for desired in in_order if desired.key.wire not in change.held}
-    for desired in last:
-        release(reader, change.jobs[desired.key.wire], planned.view)
-    placed |= {desired.key: place(desired) for desired in last}
-    for members in partial_gangs(active, lambda desired: placed[desired.key].outcome):
-        misfit = next(placed[member.key] for member in members if placed[member.key].outcome in NOT_PLACED)
-        for member in members:
-            planned.withdraw(f"preview/{member.key.wire}", member.key.display_name)
-            if placed[member.key].outcome in NOT_PLACED:
-                placed[member.key] = replace(placed[member.key], would_fit=())  # these consider one member only
-            else:
-                message = f"its gang is placed as a whole, and {misfit.job} does not fit"
-                placed[member.key] = Preview(member.key.display_name, None, None, message, misfit.outcome)
-        specs = [SiblingSpec(Ref("job", member.key.wire, bundle.project), member.spec) for member in members]
-        if waiting := check_gang(reader, planned, specs, change.jobs.get(members[0].key.wire)):
-            for member in members:
-                placed[member.key] = replace(placed[member.key], message=waiting.reason, outcome=waiting.outcome)
-    return tuple(placed[desired.key] for desired in active)
+    def _answer_settled_jobs(self, reader: FleetReader) -> list[Job]:
+        """Return the running jobs that the remaining ones are waiting for."""
+        awaited: dict[Ref, Job] = {}
+        for subject in list(self._open.values()):
+            job = reader.by_name(Job, subject.ref.name, subject.ref.project)
+            if job is not None and (answer := self._answer(reader, subject, job)) is not None:
+                self._answers[self._open.pop(subject.ref).ref] = answer
+            elif job is not None and not self._sandbox.problem:
+                awaited |= {other.ref: other for other in _running_dependencies(reader, job)}
+        return list(awaited.values())
 
-
-def _active(change: BundleChange, desired: ExpectedJob) -> bool:
-    """Return True if the job should run. An existing job keeps the state set by `rmctl start` or `rmctl stop`."""
-    if desired.spec.schedule is not None and not desired.spec.is_cron:
-        return False
-    job = change.jobs.get(desired.key.wire)
-    return desired.spec.active if job is None else job.spec.active
-
-
-def _preview_job(
-    reader: FleetReader,
-    bundle: Bundle,
-    desired: ExpectedJob,
-    change: BundleChange,
-    planned: PlannedFleet,
-    *,
-    traced: bool,
-) -> Preview:
-    """Preview one job. An array's first slot is placed like a plain job, and its further slots after that."""
-    spec, name, job = desired.spec, desired.key.display_name, change.jobs.get(desired.key.wire)
-    pool = None if spec.tasks is None else reader.by_name(Pool, spec.pool)
-    if pool is None:
-        return _placed(reader, bundle, desired, change, planned, traced=traced)
-    remaining, failed = array_preview.outlook(reader, job, spec)
-    ref = Ref("job", desired.key.wire, bundle.project)
-    if not remaining:
-        retry = f"has {counted(failed, 'failed task')}; to retry, run {quoted('restart', Name(ref), '--failed')}"
-        message, outcome = (retry, "dropped") if failed else ("has completed", "completed")
-        return Preview(name, None, None, message, outcome)
-    if nodes := [allocation.node for allocation in reader.allocations(uid=job.uid)] if job is not None else []:
-        first = Preview(name, min(nodes), None, "is running its tasks", "runs")
-    else:
-        first = _placed(reader, bundle, desired, change, planned, traced=traced)
-    if first.node is None and first.machine is None:
-        return first
-    request = request_for(ref, spec, _siblings(bundle, desired, change), planned.view, now=reader.now)
-    provisioner, turn = _provisioner(pool, None, spec, planned, reader), job_turn(reader, planned, pool, ref, spec, job)
-    tasks = array_preview.claim_more_slots(
-        reader, planned, provisioner, request, spec, name=name, turn=turn, slots=len(nodes) or 1, remaining=remaining
-    )
-    return replace(first, tasks=tasks)
-
-
-def _siblings(bundle: Bundle, desired: ExpectedJob, change: BundleChange) -> list[SiblingSpec]:
-    others = (other for other in change.expected if other.key != desired.key)
-    completed = {name for name, job in change.jobs.items() if job.status.phase == "completed"}
-    return [
-        SiblingSpec(
-            Ref("job", other.key.wire, bundle.project),
-            other.spec,
-            has_completed=other.key.wire in completed and not change.restarts(other),
+    def _answer(self, reader: FleetReader, subject: _Subject, job: Job) -> Preview | None:
+        """Return None if something other than capacity holds the job back."""
+        name, status, before = subject.name, job.status, subject.before
+        allocations = reader.allocations(uid=job.uid)
+        if status.observed_generation != job.generation or restarts(job.spec, subject.spec, job.status.run_fingerprint):
+            is_stuck = status.deferred is not None and status.deferred.reason == "NoFit"
+            if subject.is_changed and not (job.spec.tasks and allocations):
+                return self._unschedulable(reader, subject, job, "") if is_stuck else None
+        if subject.node is not None and (not subject.is_changed or job.spec.tasks):
+            assert before is not None
+            return _with_tasks(reader, job, self._unchanged(reader, subject, before, job))
+        if status.phase in ("completed", "dropped"):
+            return _ended(reader, subject, job)
+        if allocations and (latest := self._sandbox.jobs[job.ref].allocations):
+            node, (payload, tree) = latest[0 if job.spec.tasks else -1].node, self._decisions.get(job.ref, ({}, ""))
+            placed = self._placed(reader, subject, node, payload.get("sentence") or f"placed on {node}", tree)
+            drawn, inside = tuple(payload.get("drawn", ())), status.reservation.name if status.reservation else None
+            return _with_tasks(reader, job, replace(placed, drawn=drawn, reservation=inside))
+        leader = (
+            job if job.spec.rank == 0 or status.wait is None or status.wait.reason != "Gang" else _leader(reader, job)
         )
-        for other in others
-    ]
+        if leader.status.queue is not None and (turn := reader.turn(leader)) is not None:
+            message = describe_queued(leader.status.queue, turn.project, turn.limits)
+            return Preview(name, None, None, message, "queued", tree=self._trace(reader, subject))
+        refusal = conditions.find(leader.status.conditions, "Unschedulable")
+        if refusal is not None and refusal.status == "True":
+            return self._unschedulable(reader, subject, leader, refusal.message)
+        return None
 
+    def _unchanged(self, reader: FleetReader, subject: _Subject, before: Job, job: Job) -> Preview:
+        node, tree = reader.fleet().node(subject.node or ""), self._trace(reader, subject)
+        base = Preview(
+            subject.name, subject.node, node.tier if node else None, f"is running on {subject.node}", "runs", tree=tree
+        )
+        if before.status.peers != job.status.peers and before.status.instance_id != job.status.instance_id:
+            return replace(base, message="the addresses that it uses would change", outcome="restarts")
+        if files := changed_files(before.spec, subject.spec):
+            return replace(base, message=f"would reload ({job.spec.reload_signal}): {', '.join(files)}", reloads=files)
+        return replace(base, message="is running its tasks") if job.spec.tasks else base
 
-def _bound_spec(desired: ExpectedJob, change: BundleChange) -> JobSpec:
-    """Return the job's spec with the node of the replica that it shares or would join."""
-    replica = (other.spec for other in change.jobs.values() if other.spec.role == desired.spec.role)
-    bound = (spec.data_node for spec in replica if desired.spec.shares_replica)
-    node = next(filter(None, bound), None)
-    return desired.spec if node is None else desired.spec.model_copy(update={"data_node": node})
+    def _placed(self, reader: FleetReader, subject: _Subject, node: str, message: str, tree: str) -> Preview:
+        launches, view, image = self._sandbox.launches, reader.fleet().node(node), subject.spec.image or ""
+        assert view is not None
+        if node in launches:
+            return Preview(subject.name, None, view.tier, launches.describe(node), "provision", tree=tree, machine=node)
+        pulls = image if image and short_reference(image) not in view.images else ""
+        outcome = "restarts" if subject.node else "placed"
+        return Preview(subject.name, node, view.tier, message, outcome, tree=tree, pulls=pulls)
 
-
-def _placed(
-    reader: FleetReader,
-    bundle: Bundle,
-    desired: ExpectedJob,
-    change: BundleChange,
-    planned: PlannedFleet,
-    *,
-    traced: bool,
-) -> Preview:
-    view = planned.view
-    ref = Ref("job", desired.key.wire, bundle.project)
-    name = desired.key.display_name
-    pool = reader.by_name(Pool, desired.spec.pool)
-    if pool is None:
-        return Preview(name, None, None, missing_pool(desired.spec.pool, "bundle"))
-    others, job = _siblings(bundle, desired, change), change.jobs.get(desired.key.wire)
-    changed = change.restarts(desired) or desired.spec.tasks is not None
-    provisioner = _provisioner(pool, None if changed else job, desired.spec, planned, reader)
-    policy = provisioner.policy
-    allocated = (
-        {allocation.id: allocation.node for allocation in reader.allocations(uid=job.uid)} if job is not None else {}
-    )
-    if job is not None and changed:
-        release(reader, job, view)
-    pin = None if job is None else job.status.data_node
-    request = request_for(ref, _bound_spec(desired, change), others, view, now=reader.now, pin=pin)
-    trace_text = ""
-    if traced:  # ignore the job's current allocations
-        with view.without(allocated) as reduced_view:
-            trace_text = format_trace(trace(request, reduced_view, policy))
-    if desired.spec.is_cron:
-        with view.without(allocated) as reduced_view:
-            return _scheduled(
-                name, desired.spec, job, pool, plan(request, reduced_view, policy), now=reader.now, tree=trace_text
-            )
-    if job is not None and not changed and job.status.phase == "completed":
-        return Preview(name, None, None, "has completed", "completed", tree=trace_text)
-    if job is not None and not changed and has_failed(bundle, job):
+    def _unschedulable(self, reader: FleetReader, subject: _Subject, job: Job | None, message: str) -> Preview:
+        """Finding advice takes several trial placements, so new jobs that differ only in name share it."""
+        if (probe := self._probe(reader, subject)) is None:
+            return _no_pool(subject)
+        view, result, sandbox = reader.fleet(), probe.result, self._sandbox
+        request = result.request
+        is_anonymous = subject.before is None and not probe.policy.plugins and not view.held_for(request.holders)
+        members, peers = request.members | {request.owner}, request.peers | {request.owner}
+        nameless = replace(request, owner="", job="", holders=frozenset(), members=members, peers=peers)
+        key = nameless if is_anonymous else (job or subject).ref
+        if key != self._advice[0] and sandbox.may_continue():
+            explanation = job and explain(reader, job)
+            with view.without(_own_allocations(reader, subject)):
+                self._advice = (
+                    key,
+                    advice_of(explanation.would_fit if explanation else would_fit(request, view, probe.policy)),
+                )
+        deferred = None if job is None else job.status.deferred
+        described = result.describe(view, probe.policy) if isinstance(result, NoFit) else deferred and deferred.message
+        keeps_running = (
+            subject.before is not None and is_serving(subject.before) and not subject.spec.runs_to_completion
+        )
+        warning = f"would keep running on {subject.node} with its old spec until the new one fits"
         return Preview(
-            name, None, None, "has failed; restart it or change its bundle to retry", "dropped", tree=trace_text
+            subject.name,
+            None,
+            None,
+            message or described or "",
+            would_fit=self._advice[1] if self._advice[0] == key else (),
+            tree=probe.tree,
+            missing=_missing(request, view, probe.policy),
+            warnings=(warning,) if keeps_running and (job is None or deferred or job.status.node) else (),
         )
-    if job is not None and allocated and not changed:
-        return replace(_unchanged(job, desired, change, view, min(allocated.values())), tree=trace_text)
-    other_image = bool(allocated and changed and job and desired.spec.image and job.spec.image != desired.spec.image)
-    current_node = job.status.node if job is not None and is_serving(job) else None
-    may_overlap = desired.spec.migration_strategy != "stopThenStart" and not (
-        desired.spec.runs_to_completion or desired.spec.co_locate_with
+
+    def _answer_held_jobs(self, reader: FleetReader) -> None:
+        """Say where each remaining job would fit if it did not have to wait for a rollout, a start time or the like."""
+        view = reader.fleet()
+        for subject in self._open.values():
+            if not self._sandbox.may_continue():
+                answer = Preview(subject.name, None, None, self._sandbox.problem, "unknown")
+            elif (probe := self._probe(reader, subject)) is None or isinstance(probe.result, NoFit):
+                answer = self._unschedulable(reader, subject, None, "")
+            else:
+                request, plan, placed, machine = probe.result.assignments[0]
+                assert placed is not None
+                if machine is not None:
+                    self._sandbox.launches.add_unrecorded(machine)
+                    view.put_node(node_of(machine))
+                for allocation in _own_allocations(reader, subject):
+                    view.drop_claim(allocation)
+                view.put_claim(claim_for(request, placed.node, str(subject.ref), placed.devices, placed.inside))
+                answer = self._placed(reader, subject, placed.node, describe_plan(plan), probe.tree)
+                answer = replace(answer, reservation=placed.inside and placed.inside.name)
+                owner = reader.find(subject.before.belongs_to) if subject.before else None
+                if isinstance(owner, Bundle | NodeService) and owner.status.rollout.is_paused:
+                    answer = replace(answer, waits_for=quoted("promote", owner.ref))
+            self._answers[subject.ref] = answer
+
+    def _trace(self, reader: FleetReader, subject: _Subject) -> str:
+        probe = self._probe(reader, subject) if self._traced else None
+        return "" if probe is None else probe.tree
+
+    def _probe(self, reader: FleetReader, subject: _Subject) -> _Probe | None:
+        """Schedule the job as if it had no allocations. Returns None if its pool does not exist."""
+        if (pool := reader.by_name(Pool, subject.spec.pool)) is None:
+            return None
+        supply, job = Supply.of(reader, pool.name), reader.by_name(Job, subject.ref.name, subject.ref.project)
+        supply = replace(supply, spent=supply.spent + self._sandbox.launches.unrecorded_price(pool.name))
+        provisioner, siblings = Provisioner(pool, reader.scheduling(), supply), subject.siblings
+        others = [other for other in siblings if other.ref != subject.ref]
+        with reader.fleet().without(_own_allocations(reader, subject)) as view:
+            request = request_for(
+                subject.ref, subject.spec, others, view, now=reader.now, pin=job.data_node if job else None
+            )
+            asks, ranked = [Ask(request, str(subject.ref))], None if self._traced else 0
+            result, policy = (
+                schedule(asks, view, provisioner, seed=seed_of(subject.ref, 1), ranked=ranked),
+                provisioner.policy,
+            )
+            tree = format_trace(trace_of(result.plan, request, view, policy)) if self._traced else ""
+        return _Probe(result, pool, policy, tree)
+
+    def _finish(self, subject: _Subject) -> Preview:
+        before, spec = subject.before, subject.spec
+        is_waiting = before is None or awaits_dependencies(changed(before, spec=spec))
+        waits = [f"{name} to {GOAL_VERBS[goal]}" for name, goal in spec.after.items() if is_waiting]
+        if reservation := self._reservations.get(subject.ref):
+            waits.append(f"{reservation} to be booked")
+        answer = self._answers[subject.ref]
+        return replace(answer, waits_for=", ".join(filter(None, (*waits, answer.waits_for))))
+
+
+def _subjects(reader: FleetReader, owner: Bundle | NodeService) -> Iterator[_Subject]:
+    """Yield the jobs that should run. An existing job keeps the state set by `rmctl start` or `rmctl stop`."""
+    if isinstance(owner, Bundle):
+        change = read_change(reader, owner)
+        jobs = [SiblingSpec(Ref("job", job.key.wire, owner.project), job.spec) for job in change.expected]
+    else:
+        view = NodeServiceController().observe(owner, reader)
+        desired = expand_service(owner.name, owner.spec, view.templates)
+        documents = {
+            node.name: document_on(desired, node.name, node.spec.pool, owner.generation) for node in view.nodes
+        }
+        jobs = [
+            SiblingSpec(Ref("job", job_name_on(owner.name, node), PROJECT), JobSpec.model_validate(document))
+            for node, document in documents.items()
+        ]
+    for job in jobs:
+        before = reader.by_name(Job, job.ref.name, job.ref.project)
+        if (before or job).spec.active and (job.spec.schedule is None or job.spec.is_cron):
+            nodes = [] if before is None else [allocation.node for allocation in reader.allocations(uid=before.uid)]
+            siblings = jobs if isinstance(owner, Bundle) else ()
+            yield _Subject(job.ref, job.spec, siblings, before, min(nodes, default=None))
+
+
+def _running_dependencies(reader: FleetReader, job: Job) -> Iterator[Job]:
+    """Yield the jobs that have to end before this one starts, including those that its dependencies wait for."""
+    waiting = [job]
+    for dependent in waiting:
+        for name, goal in dependent.spec.after.items() if awaits_dependencies(dependent) else ():
+            key = EntryKey.parse(name, dependent.spec.bundle)
+            for other in (
+                other for other in reader.bundle_jobs(key.bundle, job.project) if other.spec.entry == key.entry
+            ):
+                if awaits_dependencies(other):
+                    waiting += [other] * (other not in waiting)
+                elif goal != "ready" and reader.allocations(uid=other.uid):
+                    yield other
+
+
+def _leader(reader: FleetReader, job: Job) -> Job:
+    members = (
+        other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.spec.entry == job.spec.entry
     )
-    result = _schedule_elsewhere(request, view, provisioner, current_node) if may_overlap and current_node else None
-    turn = job_turn(reader, planned, pool, ref, desired.spec, job)
-    with view.with_claims([] if turn is None or allocated else turn.held_claims()):
-        if desired.spec.gang_size and desired.spec.rank == 0 and not allocated:
-            planned.gang_nodes |= choose_nodes([SiblingSpec(ref, desired.spec), *others], view, provisioner, reader.now)
-        preferred = min(allocated.values()) if other_image else planned.gang_nodes.get(ref)
-        result = result or schedule([Ask(request, PLANNED, preferred)], view, provisioner, ranked=None)
-    placed, machine = result.placed, result.assignments[0].machine if isinstance(result, Granted) else None
-    running_warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
-    if turn is not None and (waiting := check_job(reader, planned, turn, desired.spec, request, policy, placed)):
-        return Preview(name, None, None, waiting.reason, waiting.outcome, tree=trace_text, warnings=running_warnings)
-    if placed is not None and machine is not None:
-        placed = placed._replace(node=planned.add(pool, machine, reader).name)
-    match placed:
-        case Placed(node=chosen, tier=tier, devices=devices, inside=inside):
-            view.put_claim(claim_for(request, chosen, f"preview/{desired.key.wire}", devices, inside))
-            if chosen in planned.launches:
-                message = planned.launches[chosen].add(name)
-                return Preview(name, None, tier, message, "provision", tree=trace_text, machine=chosen)
-            within = inside.name if inside is not None else None
-            candidates = random_candidates(result.plan, policy.ranking)
-            node_view = view.node(chosen)
-            image = desired.spec.image or ""
-            pulls = image if image and node_view is not None and short_reference(image) not in node_view.images else ""
-            return Preview(
-                name,
-                chosen,
-                tier,
-                describe_plan(result.plan),
-                "restarts" if allocated else "placed",
-                tree=trace_text,
-                reservation=within,
-                drawn=candidates,
-                pulls=pulls,
-            )
-        case _:
-            message, suggestions, missing = _advice(request, policy, planned, is_new=job is None)
-            return Preview(
-                name,
-                None,
-                None,
-                describe_plan(result.plan) + message,
-                would_fit=suggestions,
-                tree=trace_text,
-                missing=missing,
-                warnings=running_warnings,
-            )
+    return min(members, key=lambda member: member.spec.rank)
 
 
-def _provisioner(pool: Pool, job: Job | None, spec: JobSpec, planned: PlannedFleet, reader: FleetReader) -> Provisioner:
-    """Return the pool's provisioner, which takes the job's earlier launch attempts into account.
-
-    Pass None for a new or changed job, because earlier attempts do not apply to it.
-    """
-    provisioner = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader))
-    if spec.tasks is not None and spec.count is None:
-        return replace(provisioner, closed=unbounded_array_tiers(pool))
-    return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)
+def _own_allocations(reader: FleetReader, subject: _Subject) -> list[str]:
+    return (
+        [] if subject.before is None else [allocation.id for allocation in reader.allocations(uid=subject.before.uid)]
+    )
 
 
-def _unchanged(job: Job, desired: ExpectedJob, change: BundleChange, view: FleetView, current: str) -> Preview:
-    """Return the preview for a job whose spec needs no new placement. `current` is the node that it stays on."""
-    name, node = desired.key.display_name, view.node(current)
-    tier = node.tier if node else None
-    if change.restarts_in_place(job):
-        return Preview(name, current, tier, "the addresses that it uses would change", "restarts")
-    files = changed_files(job.spec, desired.spec)
+def _no_pool(subject: _Subject) -> Preview:
+    return Preview(subject.name, None, None, missing_pool(subject.spec.pool, "bundle"))
+
+
+def _ended(reader: FleetReader, subject: _Subject, job: Job) -> Preview:
     message = (
-        f"would reload ({desired.spec.reload_signal}): {', '.join(files)}" if files else f"is running on {current}"
+        "has completed" if job.status.phase == "completed" else "has failed; restart it or change its bundle to retry"
     )
-    return Preview(name, current, tier, message, "runs", reloads=files)
+    if job.spec.tasks is not None and (failed := reader.task_counts(job.uid).failed):
+        message = f"has {counted(failed, 'failed task')}; to retry, run {quoted('restart', Name(job.ref), '--failed')}"
+    return Preview(subject.name, None, None, message, job.status.phase)
 
 
-def _schedule_elsewhere(
-    request: Request, view: FleetView, provisioner: Provisioner, node: str
-) -> Granted | NoFit | None:
-    """Place the job's new instance on a different node, so that the old instance can keep running while it starts.
-
-    Returns None if the job fits nowhere else.
-    """
-    elsewhere = replace(request, excluded={**request.excluded, node: "it is running the old instance"})
-    result = schedule([Ask(elsewhere, PLANNED)], view, provisioner, ranked=None)
-    return result if result.placed else None
+def _with_tasks(reader: FleetReader, job: Job, preview: Preview) -> Preview:
+    if job.spec.tasks is None:
+        return preview
+    counts = reader.task_counts(job.uid)
+    remaining, slots = job.spec.tasks.size - counts.completed - counts.failed, len(reader.allocations(uid=job.uid))
+    return replace(preview, tasks=f"{counted(remaining, 'task')} to run, {min(slots, remaining)} at a time")
 
 
-def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_new: bool) -> Advice:
-    """Return the message suffix, suggested fixes and missing capabilities for an unschedulable job.
-
-    This takes several trial placements, so the result is shared between new jobs that differ only in name.
-    """
-    view = planned.view
-    is_anonymous = is_new and not policy.plugins and not view.held_for(request.holders)
-    members, peers = request.members | {request.owner}, request.peers | {request.owner}
-    nameless = replace(request, owner="", job="", holders=frozenset(), members=members, peers=peers)
-    cache_key = (nameless, policy) if is_anonymous else None
-    if cache_key is not None and planned.advice is not None and planned.advice[:2] == (view.revision, cache_key):
-        return planned.advice[2]
-    suggestions = tuple(map(_suggested, would_fit(request, view, policy)))
-    suffix = (
-        port_conflict_clause(request, view)
-        + reservation_clause(request, view, policy)
-        + launch_blocked_clause(request, view, policy)
-    )
-    planned.advice = (view.revision, cache_key, (suffix, suggestions, _missing(request, view, policy)))
-    return planned.advice[2]
-
-
-def _scheduled(
-    name: str, spec: JobSpec, job: Job | None, pool: Pool, result: Plan, *, now: float, tree: str
-) -> Preview:
+def _scheduled(subject: _Subject, probe: _Probe, now: float) -> Preview:
     """Preview a cron job's next run times and whether it would fit now. It uses no capacity until it runs.
 
     `node` is set if the job fits, because older clients treat a job without a node as unschedulable.
     """
+    name, spec, job, result, pool, tree = (
+        subject.name,
+        subject.spec,
+        subject.before,
+        probe.result.plan,
+        probe.pool,
+        probe.tree,
+    )
     schedule, after, times = spec.schedule, max(now, spec.start_date_time or 0.0), []
     assert schedule is not None
     for _ in range(SHOWN_TIMES):

@@ -1,117 +1,77 @@
-"""Previews where a reservation would be booked now, without storing anything."""
+"""Reads from a sandbox where a reservation would be booked."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
+from rmctl.controllers.fleet.changes import Preempt, Reserve
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.reservation import queueing
-from rmctl.controllers.kinds.reservation.bookings import (
-    TOO_LATE,
-    allocation,
-    allocations_inside,
-    current_placements,
-    policy_for,
-    unschedulable_message,
-)
+from rmctl.controllers.kinds.reservation.bookings import policy_for
 from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, find_victims, occupied
-from rmctl.controllers.messages import missing_pool
-from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.planning.queue_preview import enqueue, reservation_turn
-from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.placement_requests import reservation_request
-from rmctl.controllers.scheduling.turn import TooLarge
-from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request, Unschedulable
+from rmctl.placement import FleetView, PoolPolicy, Ranked, Request
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.claims import granted_devices, leased_devices
-from rmctl.placement.gang import gang
-from rmctl.placement.rebooking import CurrentPlacement, keep_in_place
 from rmctl.placement.search.search import place
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.reservation import Reservation, name_within
-from rmctl.store.db.transaction import Tx
+from rmctl.resources.kinds.reservation import Reservation, ReservationStatus, name_within
+from rmctl.resources.names import Ref
 
 MAX_CANDIDATES = 10
 
 
-def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, planned: PlannedFleet) -> Document:
-    """Preview where the reservation would be booked.
+class ReservationPreviews:
+    """Create it before the sandbox runs. A preview is {fits, candidates: [{node, atoms, score}], reason, queued}.
 
-    The result has the form {fits, candidates: [{node, atoms, score}], reason?, queued?, preemptible?}. Candidates are
-    listed best first, and ties are not broken at random. For a gang, there is one candidate per member. A reservation
-    that is already booked stays on its nodes if it still fits there.
-
-    The previewed booking or nomination is added to `planned`, so that later previews take it into account.
+    Candidates are listed best first, or one per member of a gang. A reservation that would fit only by preempting
+    others does not fit, and names them in `preemptible`.
     """
-    reader, scratch = PlanReader(tx, fleet), planned.view
-    pool = reader.by_name(Pool, resource.spec.pool)
-    if pool is None:
-        return _does_not_fit(missing_pool(resource.spec.pool, "reservation"))
-    _, end = resource.window(tx.now)
-    if end is not None and end <= tx.now:
-        return _does_not_fit(TOO_LATE)
-    policy = policy_for(pool, fleet.scheduling)
-    held = tuple(reader.allocations(uid=resource.uid))
-    current, inside = current_placements(resource, held, scratch), allocations_inside(resource, held, scratch)
-    allocation_ids = [booking.id for booking in held]
-    with scratch.without([*allocation_ids, *inside]) as view:
-        turn = reservation_turn(reader, planned, pool, resource)
-        with view.with_claims(queueing.held_claims(resource, turn, held)):
-            result, members = _evaluate(resource, reader, view, policy, current)
-        booking = [allocation(resource, member, number, view, tx.now) for number, member in enumerate(members)]
-        verdict = queueing.check(resource, turn, view, policy, booking=booking, current=held)
-    if isinstance(verdict, TooLarge):
-        return _does_not_fit(verdict.message)
-    if turn is not None and verdict is not None and (verdict.limit or not resource.spec.preempts):
-        reason = enqueue(planned, pool.name, turn, verdict, may_hold=not held)
-        return result | _does_not_fit(reason) | {"queued": True}
-    if members:
-        for allocation_id in allocation_ids:
-            scratch.drop_claim(allocation_id)
-        for number, member in enumerate(members):
-            scratch.put_claim(claim_of(allocation(resource, member, number, scratch, tx.now)))
-    return result
+
+    def __init__(self, sandbox: Sandbox, reservations: Sequence[Reservation]) -> None:
+        self._sandbox = sandbox
+        self._notes: dict[Ref, Document] = {reservation.ref: {} for reservation in reservations}
+        sandbox.on_reconcile.append(self._note)
+        sandbox.enqueue(self._notes)
+
+    def read(self, ref: Ref, reader: FleetReader) -> Document:
+        reservation, note = reader.by_name(Reservation, ref.name, ref.project), self._notes[ref]
+        if reservation is None or reservation.status.observed_generation != reservation.generation:
+            return {"fits": True, "candidates": [], "reason": self._sandbox.problem or "it is paused"}
+        status, booked = reservation.status, sorted(reader.allocations(uid=reservation.uid), key=attrgetter("node"))
+        if not booked or status.booked_generation != reservation.generation or "preemptible" in note:
+            queued = {"queued": True} if status.queue is not None else {}
+            return {"fits": False, "reason": _reason(status), **note, "candidates": [], **queued}
+        members = [{"node": member.node, "atoms": [booking.device for booking in member.devices]} for member in booked]
+        return {"fits": True, "candidates": note.get("candidates") or members}
+
+    def _note(self, reconcile: Reconcile) -> None:
+        """Note what the decision does not record: the runners-up, and what preempting would achieve."""
+        resource, reader, view, decision = reconcile
+        status = decision.status
+        if resource.ref not in self._notes or not isinstance(status, ReservationStatus) or status.phase == "expired":
+            return
+        assert isinstance(resource, Reservation)
+        note, pool = self._notes[resource.ref], reader.by_name(Pool, resource.spec.pool)
+        if pool is None or "preemptible" in note or resource.status.booked_generation == resource.generation:
+            return
+        request, policy = reservation_request(resource, reader.now), policy_for(pool, reader.scheduling())
+        kinds = set(map(type, decision.ledger_changes))
+        if Reserve in kinds and Preempt not in kinds:
+            is_new = resource.spec.gang is None and not view.allocations
+            ranked = place(request, reader.fleet(), policy, first=MAX_CANDIDATES).ranked if is_new else ()
+            note["candidates"] = [_candidate(entry, request, reader.fleet(), policy) for entry in ranked]
+        elif preempting := _preempting(reader, resource, request, policy):
+            note.update(preempting, reason=_reason(status))
 
 
-def _evaluate(
-    resource: Reservation,
-    reader: FleetReader,
-    view: FleetView,
-    policy: PoolPolicy,
-    current: Sequence[CurrentPlacement],
-) -> tuple[Document, Sequence[Placed]]:
-    """Return the preview document and the placements that the reservation would get."""
-    request = reservation_request(resource, reader.now)
-    staying = keep_in_place(request, view, policy, current) if current else ()
-    if staying:
-        return {"fits": True, "candidates": _members(staying)}, staying
-    if resource.spec.gang is not None:
-        gang_spec = resource.spec.gang
-        gang_result = gang(request, view, policy, size=gang_spec.size, domain=gang_spec.domain)
-        if not gang_result.members:
-            return _does_not_fit(unschedulable_message(gang_result.reason, policy)) | _preempting(
-                reader, resource, request, view, policy
-            ), ()
-        return {"fits": True, "candidates": _members(gang_result.members)}, gang_result.members
-    result = place(request, view, policy, first=MAX_CANDIDATES)
-    if isinstance(result.outcome, Placed):
-        candidates = [_candidate(ranked, request, view, policy) for ranked in result.ranked]
-        return {"fits": True, "candidates": candidates}, (result.outcome,)
-    assert isinstance(result.outcome, Unschedulable)
-    failure = _does_not_fit(unschedulable_message(result.outcome.reason, policy))
-    return failure | _preempting(reader, resource, request, view, policy), ()
-
-
-def _does_not_fit(reason: str) -> Document:
-    return {"fits": False, "candidates": [], "reason": reason}
-
-
-def _members(members: Sequence[Placed]) -> list[Document]:
-    return [{"node": member.node, "atoms": [device.id for device in member.devices]} for member in members]
+def _reason(status: ReservationStatus) -> str:
+    booked = conditions.find(status.conditions, "Booked")
+    return "" if booked is None else booked.message
 
 
 def _candidate(ranked: Ranked, request: Request, view: FleetView, policy: PoolPolicy) -> Document:
@@ -125,16 +85,16 @@ def _candidate(ranked: Ranked, request: Request, view: FleetView, policy: PoolPo
     return {"node": ranked.node, "atoms": [device.id for device in devices], "score": score}
 
 
-def _preempting(
-    reader: FleetReader, resource: Reservation, request: Request, view: FleetView, policy: PoolPolicy
-) -> Document:
+def _preempting(reader: FleetReader, resource: Reservation, request: Request, policy: PoolPolicy) -> Document:
     """Return the preview's `preemptible` field, which names the reservations that would have to be preempted.
 
     The result is empty if this reservation may not preempt others, or would not fit even if it did.
     """
     preemptible = NOTHING_OCCUPIED if resource.spec.preemptible else occupied(reader, resource)
     result = (
-        find_victims(resource, request, view, policy, preemptible, reader.now) if preemptible.reservations else None
+        find_victims(resource, request, reader.fleet(), policy, preemptible, reader.now)
+        if preemptible.reservations
+        else None
     )
     if result is None or not result.victims:
         return {}

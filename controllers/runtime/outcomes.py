@@ -41,7 +41,8 @@ class ExpectedFailure(Exception):
 class Outcomes:
     """Runs the reconciles of built-in and custom kinds. An error delays only its own key."""
 
-    def __init__(self, environment: Environment, writer: RetryingWriter) -> None:
+    def __init__(self, environment: Environment, writer: RetryingWriter, *, is_logged: bool = True) -> None:
+        self._is_logged = is_logged
         self._environment = environment
         self._writer = writer
         self._log_numbers = count()
@@ -113,7 +114,7 @@ class Outcomes:
         record_failure(tx, claim, error)
 
     def _log(self, claim: QueueClaim, outcome: str, started_at: float, fields: LogFields) -> None:
-        if outcome in ROUTINE_OUTCOMES and not log.is_enabled_for(logging.DEBUG):
+        if not self._is_logged or (outcome in ROUTINE_OUTCOMES and not log.is_enabled_for(logging.DEBUG)):
             return
         (log.debug if outcome in ROUTINE_OUTCOMES else log.info)(
             "pass",

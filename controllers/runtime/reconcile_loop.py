@@ -74,6 +74,7 @@ class ReconcileLoop:
         gather_seconds: float = 0.0,
         timer_slack_seconds: float = 0.0,
         started_at: float,
+        is_logged: bool = True,
     ) -> None:
         """Each transaction runs a limited number of reconciles, after which the loop pauses for `gather_seconds`."""
         self._store = store
@@ -85,7 +86,7 @@ class ReconcileLoop:
         self._timer_slack_seconds = timer_slack_seconds
         self.epoch = ClockEpoch(environment, started_at)
         self._writer = RetryingWriter(store, environment)
-        self._outcomes = Outcomes(environment, self._writer)
+        self._outcomes = Outcomes(environment, self._writer, is_logged=is_logged)
         self._trigger = domain.trigger
         self._next_due = -math.inf
         """The Unix time at which the next key becomes ready, or a time in the past if that is unknown."""

@@ -80,6 +80,16 @@ class Backlog:
         self._freed_bundles: set[tuple[str | None, str]] = set()
         self._freed_projects: set[str] = set()
 
+    def copy(self, view: FleetView) -> Backlog:
+        """Return an independent backlog for a copy of the fleet view. A round of offers in progress starts again."""
+        other = Backlog(view, self._pool, by_name=self._by_name)
+        other.job_count, other.policy, other.nominees = self.job_count, self.policy, self.nominees
+        other._arrivals, other._entries = count(next(self._arrivals)), dict(self._entries)
+        other._shapes = {shape: list(entries) for shape, entries in self._shapes.items()}
+        if self._offering:
+            other.unblock()
+        return other
+
     @property
     def is_ready(self) -> bool:
         """True if a round of offers is in progress but no offer is outstanding, so `offer` must be called."""
@@ -375,8 +385,8 @@ def _rank(resource: Pending) -> tuple[bool, int, float]:
     since = resource.status.waiting_since or resource.created_at
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, -resource.status.priority, since
-    if resource.spec.role == "backup" and _reason(resource) == "Starting":
-        since = resource.status.planned_at or since  # the backup has just yielded to its primary
+    if resource.status.wait is not None and resource.status.wait.reason == "Primary":
+        since = resource.status.planned_at or since
     return True, -resource.spec.priority, since
 
 

@@ -12,19 +12,16 @@ from rmctl.resources.names import Ref
 from rmctl.resources.tier_catalog import TierCatalog, query_of
 from rmctl.store import catalogs, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.draft import has_new_spec
 
 Catalogs = Mapping[str, TierCatalog]
 """Keyed by tier name."""
 EMPTY = TierCatalog()
-PREVIEWED = "previewed catalogs"
 
 
 def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
     """Return the pool's catalogs, marking tiers whose catalog is out of date as waiting for a refresh.
 
-    Later elastic tiers wait too, since they would otherwise receive jobs that belong in a preferred tier. A draft
-    never triggers a refresh, so its tiers wait only if they cannot launch instances without a catalog.
+    Later elastic tiers wait too, since they would otherwise receive jobs that belong in a preferred tier.
     """
     if not scheduling.clouds:
         return {}
@@ -32,17 +29,13 @@ def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
     pool = resources.find(tx, Ref("pool", name)) if scheduling.catalogs else None
     if not isinstance(pool, Pool):
         return stored
-    stored |= tx.scratch.get((PREVIEWED, name), {})
     current: dict[str, TierCatalog] = {}
     awaits = ""
     for tier in pool.spec.tiers:
         query = query_of(tier, scheduling.regions.get(tier.kind, "")) if tier.kind in scheduling.catalogs else None
         catalog = EMPTY if query is None else stored.get(tier.name, EMPTY)
         if query is not None and (catalog.query != query or catalog.retries_subnets):
-            if query.is_essential or not has_new_spec(tx, pool.ref):
-                awaits = awaits or tier.name
-            else:
-                catalog = EMPTY
+            awaits = awaits or tier.name
         if awaits and tier.scale_out == "elastic":
             catalog = catalog.model_copy(update={"awaits": awaits})
         if catalog is not EMPTY:
@@ -50,9 +43,16 @@ def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
     return current
 
 
-def use_in_draft(tx: Tx, pool: str, previewed: Catalogs) -> None:
-    """Make the draft use catalogs that were fetched for a pool spec that has not been stored."""
-    tx.scratch[PREVIEWED, pool] = previewed
+def assume_refreshed(tx: Tx, pool: Pool, previewed: Catalogs, scheduling: Scheduling) -> None:
+    """Store a planned pool's catalogs in a sandbox. A tier waits for a missing one only if it cannot launch without."""
+    for tier in pool.spec.tiers:
+        query = query_of(tier, scheduling.regions.get(tier.kind, "")) if tier.kind in scheduling.catalogs else None
+        stored = catalogs.find(tx, pool.name, tier.name)
+        catalog = previewed.get(tier.name, EMPTY if stored is None else stored.catalog)
+        if query is not None and not query.is_essential and (catalog.query != query or catalog.retries_subnets):
+            catalog = TierCatalog(query=query)
+        if catalog is not EMPTY:
+            catalogs.put(tx, pool.name, catalogs.StoredCatalog(tier.name, catalog, tx.now))
 
 
 def replay_inputs(used: Catalogs) -> Document:

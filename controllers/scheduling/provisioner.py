@@ -57,9 +57,10 @@ class Provisioner:
         closed = closed_tiers(job, status, self.pool, self.supply, now)
         return self if closed == self.closed else replace(self, closed=closed)
 
-    def after(self, machine: LaunchRequest) -> Provisioner:
-        """Return a copy with this launch deducted from the budget."""
-        return replace(self, supply=replace(self.supply, spent=self.supply.spent + (machine.price or 0.0)))
+    def after(self, *machines: LaunchRequest) -> Provisioner:
+        """Return a copy with these launches deducted from the budget."""
+        price = sum(machine.price or 0.0 for machine in machines)
+        return replace(self, supply=replace(self.supply, spent=self.supply.spent + price)) if price else self
 
     def assign(
         self,

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers.messages import counted
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
-from rmctl.placement import CONTAINER, FleetView, Placed, Plan, PoolPolicy, Request, driver_label
+from rmctl.placement import CONTAINER, FleetView, Placed, Plan, PoolPolicy, Request, claim_for, driver_label
 from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.placement.gang import book_member, misfit, place_all
@@ -31,8 +32,11 @@ class Granted(NamedTuple):
 
     request: Request
     plan: Plan
-    placements: tuple[Placed, ...]
     assignments: tuple[Assignment, ...]
+
+    @property
+    def placements(self) -> list[Placed]:
+        return [assignment.placed for assignment in self.assignments if assignment.placed]
 
     @property
     def placed(self) -> Placed:
@@ -55,6 +59,33 @@ class NoFit(NamedTuple):
         return _lacks_engines(request, fleet, policy) or (
             (reason or self.reason) + notes + launch_blocked_clause(request, fleet, policy)
         )
+
+
+class Trial(ExitStack):
+    """Schedules jobs one after another, each on top of the earlier ones. On exit, the fleet is as it was before."""
+
+    def __init__(self, fleet: FleetView) -> None:
+        super().__init__()
+        self.fleet = fleet
+        self.launched: dict[str, Assignment] = {}
+        """The planned instances by node name, each with the assignment that needed it."""
+
+    def remaining(self, provisioner: Provisioner) -> Provisioner:
+        """Deduct the planned instances from the pool's budget."""
+        machines = (each.machine for each in self.launched.values() if each.machine)
+        return provisioner.after(*(machine for machine in machines if machine.pool == provisioner.pool.name))
+
+    def schedule(self, asks: Sequence[Ask], provisioner: Provisioner, *, seed: int | None = None) -> Granted | NoFit:
+        result = schedule(asks, self.fleet, self.remaining(provisioner), seed=seed)
+        for ask, assignment in zip(asks, result.assignments if isinstance(result, Granted) else (), strict=False):
+            request, _, placed, machine = assignment
+            assert placed is not None
+            if machine is not None:
+                self.launched[machine.node] = assignment
+                self.enter_context(self.fleet.with_node(node_of(machine)))
+            claim = claim_for(request, placed.node, ask.identity, placed.devices, placed.inside)
+            self.enter_context(self.fleet.with_claims([claim]))
+        return result
 
 
 def schedule(
@@ -111,8 +142,7 @@ def _schedule_gang(
 
 
 def _granted(assignments: Sequence[Assignment]) -> Granted:
-    placements = tuple(assignment.placed for assignment in assignments if assignment.placed)
-    return Granted(assignments[0].request, assignments[0].plan, placements, tuple(assignments))
+    return Granted(assignments[0].request, assignments[0].plan, tuple(assignments))
 
 
 def _lacks_engines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:

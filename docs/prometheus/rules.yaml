@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: Many nodes in a pool are not responding, so rescheduling of their jobs is suspended.
           command: rmctl get pools
+      - alert: RmctlPoolWouldNotSurvive
+        expr: rm_pool_survives == 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Pool {{ $labels.pool }} would not survive a loss that it promises to."
+          command: rmctl why pool/{{ $labels.pool }}
       - alert: RmctlStalled
         expr: sum by (instance, kind) (rm_resources{condition="Stalled", status="True"}) > 0
         for: 5m

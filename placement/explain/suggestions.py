@@ -223,13 +223,13 @@ def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
         for tier in diagnosis.policy.tiers
     }
     others = [
-        (claim.amounts, allocation, node, claim)
+        (claim.amounts, claim.owner, allocation, node, claim)
         for node, rejections in diagnosis.nodes
         if node.capacity.covers(request.asked) and {rejection.filter for rejection in rejections} <= removable
         for allocation, claim in _removal_candidates(node, request)
-        if claim.owner not in request.allies
+        if claim.owner not in request.allies and claim.owner not in request.members
     ]
-    for _, allocation, node, claim in sorted(others, key=lambda entry: entry[:2]):
+    for _, _, allocation, node, claim in sorted(others, key=lambda entry: entry[:3]):
         remaining = {key: other for key, other in node.claims.items() if key != allocation}
         if first_rejection(request, node.with_claims(remaining), contexts[node.tier]):
             continue

@@ -12,7 +12,7 @@ from rmctl.placement.context import context_of
 from rmctl.placement.criteria import level_scores
 from rmctl.placement.filters import list_rejections
 from rmctl.placement.fleet import FleetView
-from rmctl.placement.planner import UNKNOWN_TIER, Seed, equal_to_best, plan, with_second_chances
+from rmctl.placement.planner import UNKNOWN_TIER, equal_to_best, with_second_chances
 from rmctl.placement.policy import PoolPolicy, Ranking
 from rmctl.placement.reason_codes import code_of
 from rmctl.placement.request import Request
@@ -24,13 +24,8 @@ OutcomeName = Literal["placed", "provision", "unschedulable"]
 NodeVerdict = Literal["chosen", "drawn", "kept", "refused", "not looked at"]
 
 
-def trace(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None) -> Trace:
-    """Plan a request and report on every node in the pool: ranked nodes first, then the rest by name."""
-    return trace_of(plan(request, fleet, policy, seed=seed), request, fleet, policy)
-
-
 def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolicy) -> Trace:
-    """Like `trace`, but for an existing plan."""
+    """Report on every node in the pool: ranked nodes first, then the rest by name."""
     contexts = {tier.name: context_of(request, fleet, tier, policy.plugins) for tier in policy.tiers}
     unknown_tier_context = context_of(request, fleet, UNKNOWN_TIER, policy.plugins)
     feasible = {entry.node: entry for entry in result.ranked}

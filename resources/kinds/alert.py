@@ -25,6 +25,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "BackupOverdue": 0,
     "RunOverdue": 300,
     "Stalled": 300,
+    "Survives": 300,
     "NotReady": 300,
     "Unschedulable": 600,
     "Underflow": 600,

@@ -534,6 +534,41 @@ DeferralReason = Literal[
 ]
 
 
+WaitReason = Literal[
+    DeferralReason,
+    "Capacity",
+    "Pool",
+    "Agents",
+    "Turn",
+    "Primary",
+    "BundleBroken",
+    "Volume",
+    "DataLost",
+    "Reservation",
+    "Gang",
+    "Address",
+    "Straggler",
+    "Instance",
+]
+CAPACITY_WAITS: frozenset[WaitReason] = frozenset({"Capacity", "NoFit", "NoImage", "NoProgram"})
+"""The waits that may end when any node of the pool changes."""
+
+
+class Wait(Frozen):
+    """What a job is waiting for. The job is reconciled when one of the resources changes, and at the deadline."""
+
+    reason: WaitReason
+    """`Capacity`: a node that fits. `Pool`: its pool to exist. `Agents`: agents to connect after a server start.
+    `Turn`: other jobs to go first. `Primary`: its primary to be scheduled. `BundleBroken`: an essential job to recover.
+    `Volume`, `DataLost`: its data. `Reservation`: a booking. `Gang`: the other members. `Address`: a peer's address.
+    `Straggler`: the rest of its replica to leave another node. `Instance`: its own instance to start or stop. The other
+    values are those of `deferred.reason`."""
+    on: tuple[str, ...] = ()
+    """The resources that the job depends on, such as `node/a` or `job/shop/primary/db`."""
+    until: Instant | None = None
+    """When the wait ends or is reconsidered, even if nothing has changed."""
+
+
 class Deferral(Frozen):
     """A change or move that has been postponed. The current instance keeps running in the meantime."""
 
@@ -693,7 +728,7 @@ class JobStatus(Status):
     volumes: tuple[str, ...] = ()
     """The stored names of the volumes that the job names, and of its own volumes that it no longer mounts."""
     resuming: bool = False
-    """Whether a volume's operation has stopped the job, which may start again even if the volume's node is cordoned."""
+    """Whether a pinned job was stopped for a volume operation or a new address, and may restart on a cordoned node."""
     shares_replica: bool = False
     """Whether the current run uses the replica's private network or a bundle volume."""
     history_generation: int = 0
@@ -702,6 +737,8 @@ class JobStatus(Status):
     """Why the job will not be restarted."""
     terminal: str | None = None
     """The verdict as a single string, `REASON: MESSAGE`."""
+    wait: Wait | None = None
+    """What the job is waiting for. Its `Ready` condition, `blocker`, `deferred` and `queue` give the details."""
     blocker: Blocker | None = None
     """What is preventing the job from running or stopping."""
     schedule: Clock | None = None

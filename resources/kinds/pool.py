@@ -314,6 +314,28 @@ class Limits(Frozen):
     count."""
 
 
+class Survive(Frozen):
+    """The losses that the pool's running services should recover from without an operator. Set `nodes`, `zones` or
+    both. Nothing is reserved or refused for it: the `Survives` condition reports whether it holds."""
+
+    nodes: Int = 0
+    """1 to check the loss of each node, one at a time."""
+    zones: Int = 0
+    """1 to check the loss of each zone, one at a time."""
+    launch: Bool = True
+    """Whether recovery may launch instances. If false, only existing nodes and hot spares count."""
+
+    @model_validator(mode="after")
+    def _one_at_a_time(self) -> Survive:
+        for name, value in (("nodes", self.nodes), ("zones", self.zones)):
+            if value not in (0, 1):
+                hint = "to test several losses together, use `rmctl plan --lose`"
+                raise InvalidField(name, f"must be 0 or 1, got {value}; {hint}")
+        if not self.nodes and not self.zones:
+            raise ValueError("expected `nodes: 1`, `zones: 1` or both")
+        return self
+
+
 class MigrationDeadlines(Frozen):
     """The timeout of each migration phase."""
 
@@ -367,7 +389,7 @@ class CustomRanking(Frozen):
     """Levels of criteria, most significant first. Each level breaks ties in the levels before it. A level is a list of
     criteria, or a map from criterion to weight."""
     top_n: Annotated[Int, Field(ge=1)] = 1
-    """The node is chosen at random from this many top-ranked nodes."""
+    """The job's name and attempt decide among this many top-ranked nodes."""
 
 
 class PoolSpec(Spec):
@@ -399,6 +421,8 @@ class PoolSpec(Spec):
     """Health thresholds for nodes and devices."""
     retired_volume_days: Annotated[Number, Field(ge=0, le=3650)] = RETIRED_VOLUME_DAYS
     """How long a node keeps the data of a scoped volume after its job or bundle has been removed."""
+    survive: Survive | None = None
+    """The losses that the pool should be able to recover from."""
     queue: QueuePolicy | None = None
     """Backfill, fair share and project limits. If set, even to `{}`, a job that would fit on an empty node is reported
     as queued rather than as unschedulable."""

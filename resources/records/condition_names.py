@@ -25,5 +25,6 @@ CONDITION_NAMES = frozenset(
     DependencyBlocked ProjectLimit Queued
     OutputPaused WaitingForNode
     Filling InUse New Restored Unclaimed Unused WaitingForVolume WritesLost
+    Braked NoRoom Plugins RestartLimit Survives
     """.split()
 )

@@ -35,15 +35,15 @@ def placement_cells(placement: Document) -> tuple[str, str, str]:
         return (job, f"on {placement.get('node')}", outcome)
     if placement.get("answer") in ("completed", "dropped"):
         return (job, str(placement["answer"]), "unchanged")
-    if placement.get("answer") == "queued":
-        return (job, "queued", str(placement.get("sentence") or ""))
+    if placement.get("answer") in ("queued", "unknown"):
+        return (job, str(placement["answer"]), str(placement.get("sentence") or ""))
     if placement.get("node"):
         restarts = "restarts, " if placement.get("answer") == "restarts" else ""
         if placement.get("pulls"):
             restarts = f"pulls {placement['pulls']}, {'then ' if restarts else ''}{restarts}"
         reservation = f", in its reservation {placement['reservation']}" if placement.get("reservation") else ""
         others = [str(name) for name in placement.get("drawn") or () if name != placement["node"]]
-        alternatives = f", or {', '.join(others)} (chosen at random)" if others else ""
+        alternatives = f", tied with {', '.join(others)}" if others else ""
         explanation = f"{tier}{reservation}{alternatives}" if tier else str(placement.get("sentence") or "")
         return (job, f"→ {placement['node']}", restarts + explanation)
     destination = f"→ {placement.get('machine') or 'a new machine'}" if is_schedulable(placement) else "pending"

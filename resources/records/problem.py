@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from rmctl.resources.names import Ref
 
-POSITIVE_CONDITIONS = frozenset({"Ready", "Available", "Schedulable", "Booked", "Abortable", "HeadValid", "Complete"})
+POSITIVE_CONDITIONS = frozenset(
+    {"Ready", "Available", "Schedulable", "Booked", "Abortable", "HeadValid", "Complete", "Survives"}
+)
 """Conditions that indicate a problem when they are not True. All others indicate a problem when they are True."""
 
 

@@ -14,8 +14,10 @@ from pathlib import Path
 from threading import Lock
 from typing import NamedTuple
 
+from rmctl.resources.names import Ref
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import StateChanged
 
 PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700
@@ -152,6 +154,7 @@ class SecretKey(NamedTuple):
 
 def put(tx: Tx, project: str, name: str, key: str, digest: str) -> None:
     meta.put(tx, _index_name(project, name, key), {"digest": digest, "at": tx.now})
+    tx.notify(StateChanged(Ref("secret", name, project)))
 
 
 def remove(tx: Tx, project: str, name: str, key: str | None = None) -> int:

@@ -14,7 +14,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.copies import CopyRef, CopyReport
-from rmctl.store import resource_rows
+from rmctl.store import queue, resource_rows
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources, volume_copies
 from rmctl.store.db.transaction import Tx
@@ -79,10 +79,22 @@ def replace_reports(tx: Tx, node: str, reports: Mapping[CopyReport, Ref]) -> lis
     by_name = {report.copy.name: (ref.project, ref.name, canonical(asdict(report))) for report, ref in reports.items()}
     after = {(name, *fields) for name, fields in by_name.items()}
     for name, *_ in sorted(before - after):
-        tx.write(delete(volume_copies).where(volume_copies.c.node == node, volume_copies.c.name == name))
+        drop_report(tx, node, name)
     for name, project, volume, report in sorted(after - before):
         tx.write(insert(volume_copies).values(node=node, name=name, project=project, volume=volume, report=report))
     return sorted({Ref("volume", volume, project) for _, project, volume, _ in before ^ after})
+
+
+def put_report(tx: Tx, node: str, volume: Ref, report: CopyReport) -> None:
+    """Store one copy's report, and enqueue its volume."""
+    drop_report(tx, node, report.copy.name)
+    names = {"node": node, "name": report.copy.name, "project": volume.project, "volume": volume.name}
+    tx.write(insert(volume_copies).values(**names, report=canonical(asdict(report))))
+    queue.enqueue(tx, volume)
+
+
+def drop_report(tx: Tx, node: str, name: str) -> None:
+    tx.write(delete(volume_copies).where(volume_copies.c.node == node, volume_copies.c.name == name))
 
 
 def list_reports(tx: Tx, volume: Ref) -> list[tuple[str, CopyReport]]:

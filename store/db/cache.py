@@ -98,6 +98,9 @@ class Cache:
         """Return the cached list, or None on a cache miss."""
         return self._lists[name].get(key)
 
+    peek_list = find_list
+    """For a caller that only keeps a cached list up to date, so that a subclass need not load it."""
+
     def put_list(self, name: str, key: Hashable, rows: tuple[Any, ...]) -> None:
         self._listed.append((name, key))
         lists = self._lists[name]

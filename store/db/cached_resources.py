@@ -209,7 +209,7 @@ class CachedResources:
         tx.defer(_delete, {"u": old.uid}, _identity(old), certain=tx.cache.by_uid(old.uid) is not None)
         tx.cache.record_write(old.ref, None)
         for name, key in _lists_of(old):
-            if (refs := tx.cache.find_list(name, key)) is not None:
+            if (refs := tx.cache.peek_list(name, key)) is not None:
                 tx.cache.put_list(name, key, tuple(filter(old.ref.__ne__, refs)))
 
     def adopt(self, tx: Tx, new: AnyResource, old: AnyResource | None) -> None:
@@ -221,7 +221,7 @@ class CachedResources:
                 if (name, key) not in after:
                     tx.cache.evict_list(name, key)
             for name, key in after:
-                if (refs := tx.cache.find_list(name, key)) is not None and (name, key) not in before:
+                if (refs := tx.cache.peek_list(name, key)) is not None and (name, key) not in before:
                     tx.cache.put_list(name, key, tuple(sorted((*refs, new.ref), key=_ORDER)))
 
     def expect_new(self, tx: Tx, uid: str) -> None:

@@ -107,13 +107,14 @@ class Writer:
         watches: WatchTable,
         connection: PinnedConnection,
         listeners: list[Listener],
+        cache: Cache | None = None,
     ) -> None:
         self._environment = environment
         self._watches = watches
         self._connection = connection
         self._listeners = listeners
         self._hooks: list[CommitHook] = []
-        self._cache = Cache()
+        self._cache = cache or Cache()
         self._followers: list[Follower] = []
         self._followed = False
         """True if followers have received notifications that are not yet committed."""

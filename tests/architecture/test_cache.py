@@ -13,6 +13,8 @@ ALLOWED_MODULES = {
     "store/cluster/writer.py",  # a Writer, which owns a cache
     "store/draft.py",  # a Tx, which owns a cache
     "store/maintenance/memory_audit.py",  # compares the cache with the database
+    "store/partial_copy.py",  # a Cache, which loads what it misses from a snapshot
+    "store/store.py",  # creates the cache of its writer
 }
 
 

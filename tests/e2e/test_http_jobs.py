@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
-from rmctl.controllers.planning.preview import Explanation
+from rmctl.controllers.planning.explanation import Explanation
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Broken, BundleStatus

@@ -8,11 +8,13 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from sqlalchemy import update
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref, to_wire_name
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import events, nodes, resources
+from rmctl.store.db.tables import node_scalars
 from rmctl.store.db.transaction import Tx
 from tests.support.browser import Browser, BrowserError, browser
 from tests.support.builders import a_pool
@@ -64,9 +66,12 @@ def put_log(scene: Scene, job: str, lines: int) -> None:
     scene.served.store.write(write)
 
 
-def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
+def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page, monkeypatch):
     """Find the failing job, read why, read its log, restart it, drain its node."""
+    monkeypatch.setattr("rmctl.api.http.sandboxes.BRIEF_SECONDS", 20)
     served = scene.served
+    # The scene invents its totals for the map. A preview runs the controllers, which need those of the allocations.
+    served.store.write(lambda tx: tx.write(update(node_scalars).values(allocated=node_scalars.c.allocated // 2)))
     page.visit(scene.home)
     assert page.text("h1") == "14 jobs are waiting for a node, and 3 more resources need attention."
     page.click('.causes li:nth-child(2) a[href*="state=CrashLooping"]')

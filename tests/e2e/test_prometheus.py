@@ -30,7 +30,10 @@ DIRECTORY = ROOT / "docs" / "prometheus"
 RULES = DIRECTORY / "rules.yaml"
 STEPS = 120
 BROKEN: dict[Ref, tuple[dict[str, Any], dict[str, Any]]] = {
-    Ref("pool", "local"): (a_pool(), {"conditions": [("RemediationHeld", True, "MassLoss")], "spend": {"perHour": 3}}),
+    Ref("pool", "local"): (
+        a_pool(),
+        {"conditions": [("RemediationHeld", True, "MassLoss"), ("Survives", False, "NoRoom")], "spend": {"perHour": 3}},
+    ),
     Ref("spare-pool", "local"): (
         {"pool": "local", "targetCount": 2, "shape": {"instanceType": "m5.large", "region": "eu-central-1"}},
         {"conditions": [("Ready", False, "Underflow")]},

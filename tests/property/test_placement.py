@@ -9,12 +9,13 @@ from rmctl.placement.claims import devices_on
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import CRITERIA
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import Summary, describe_plan, summary, trace
+from rmctl.placement.explain.trace import Summary, describe_plan, summary
 from rmctl.placement.filters import FILTERS
 from rmctl.placement.reservations import reserved_shares
 from tests.support.placement_brute import reference_place
 from tests.support.placement_random import Source, World, sources
 from tests.support.sampling import share
+from tests.support.traces import trace
 
 thorough = settings(max_examples=share(1500), deadline=None)
 

@@ -8,12 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.preview import preview
 from rmctl.resources.names import job_display_name
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
-from rmctl.store.draft import Draft
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import ElasticFleet, elastic_fleet, ref_of
@@ -40,11 +37,7 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 
 def planned_nodes(fleet: ElasticFleet, name: str, document: dict) -> dict[str, str | None]:
-    with fleet.store.read() as snapshot:
-        tx = Draft(snapshot, fleet.clock.token, lambda: None)
-        bundle = resources.create(tx, ref_of(f"bundle/{name}"), document)
-        planned = fleet_after(tx, [bundle], fleet.manager.fleet)
-        jobs = preview(tx, bundle, fleet.manager.fleet, planned)
+    jobs = fleet.plan(**{name: document})
     is_blocked = any(job.node is None and not job.waits_for for job in jobs)
     return {job.job: None if job.waits_for and is_blocked else job.node for job in jobs}
 

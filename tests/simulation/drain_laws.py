@@ -126,7 +126,9 @@ class DrainLaws:
 
     def reserved(self, allocation: Allocation) -> None:
         """Between a drain's acknowledgement and the uncordon, only node services and resuming jobs get the node."""
-        is_exempt = allocation.service or self._world.data_laws.has_stopped(allocation)
+        job = self._world.watcher.jobs.get(allocation.uid)
+        follows_address = job is not None and job.spec.peers and allocation.node in (job.spec.node, job.data_node)
+        is_exempt = allocation.service or follows_address or self._world.data_laws.has_stopped(allocation)
         if self._blocked_by[allocation.node] and not is_exempt:
             self._world.fail(f"{allocation.id} is placed on {allocation.node}, which is drained")
 

@@ -62,7 +62,8 @@ class Mix:
 
     def draw_traits(self) -> None:
         for trait in self.features.TRAITS:
-            if trait.fits(self.traits) and self.world.random.random() < trait.weight:
+            fits = trait.fits(self.traits) and trait.name not in self.world.profile.excluded
+            if fits and self.world.random.random() < trait.weight:
                 self.traits.add(trait.name)
                 self._use(trait)
 

@@ -120,6 +120,10 @@ class Profile:
     """Whether a `mixed` workload has the features of volume_mix.py instead."""
     advice: bool = False
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
+    excluded: tuple[str, ...] = ()
+    """Traits that a `mixed` workload never selects."""
+    predictions: bool = False
+    """Whether the run ends with the invariants of prediction_laws.py."""
     varied: bool = True
     """Whether the run also uses templates, reservations, schedules and webhooks, and replays placements at the end."""
 
@@ -218,6 +222,9 @@ MIXED: dict[str, Any] = {
     "stops": (0.0, 0.2, 3.0),
     "pool": {**SMALL["pool"], "disruption": {"maxMoving": 3}},
 }
+PROVIDER_FAILURES = (
+    "sold_out_zone", "sold_out_type", "outage", "late_launch_failure", "broken_image", "refused_terminations",
+)  # fmt: skip
 DELETING = {**OPERATIONS, "delete": 5.0, "again": 5.0}
 PROFILES = {
     profile.name: profile
@@ -315,6 +322,24 @@ PROFILES = {
             settle_seconds=150.0,
             emphasis={"scale_and_update": 25, "scale_and_resize": 5, "toggle_backup": 25, "scale": 10},
             **MIXED,
+        ),
+        Profile(
+            "predictions",
+            Rates(kills=0.6, cuts=0.2, agent_kills=0.2, reboots=0.3, crashes=0.4),
+            settle_seconds=150.0,
+            predictions=True,
+            excluded=("cron", "final_drain"),
+            **{**MIXED, "nodes": 4, "changes": 1},
+        ),
+        Profile(
+            "predicted-clouds",
+            Rates(kills=0.6, crashes=0.3),
+            cloud=lambda _random: Odds(boot_seconds=1.0, settle_seconds=12.0),
+            capacity_milli=3000,
+            settle_seconds=1200.0,
+            predictions=True,
+            excluded=(*PROVIDER_FAILURES, "final_drain"),
+            **{**MIXED, "nodes": 2, "changes": 0},
         ),
         Profile(
             "advice",

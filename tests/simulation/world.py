@@ -30,6 +30,7 @@ from tests.simulation.images import Registry
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
 from tests.simulation.mix import Mix
+from tests.simulation.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.rented import Rented
 from tests.simulation.scheduler import Scheduler
@@ -226,6 +227,8 @@ class World:
         if self.mix is not None and self.mix.finale is not None:
             self.mix.finale()
             self._settle()
+        if self.profile.predictions:
+            PredictionLaws(self, self._settle).run()
         self._over = True
 
     def _settle(self) -> None:

@@ -16,8 +16,9 @@ from rmctl.api.agents.reports import Welcomed
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.planning.preview import explain
+from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StartPrepared, StopJob
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
@@ -200,7 +201,7 @@ class CascadeStage:
         with self.store.read() as tx:
             resource = resources.get(tx, ref)
             is_pending = isinstance(resource, Job) and resource.status.phase == "pending"
-            plan = explain(tx, resource, self._manager.fleet, self._manager.started_at) if is_pending else None
+            plan = explain(FleetReader(tx, self._manager.fleet, 0.0), resource) if is_pending else None
             return build_report(tx, resource, Sources(plan))
 
     def text(self, ref: Ref) -> str:

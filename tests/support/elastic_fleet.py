@@ -17,9 +17,13 @@ from rmctl.api.agents.reports import Welcomed
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
+from rmctl.api.http.sandboxes import preview_drain
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.planning.drain_preview import preview_drain
-from rmctl.controllers.planning.preview import explain
+from rmctl.controllers.planning import drain_preview
+from rmctl.controllers.planning.explanation import explain
+from rmctl.controllers.planning.loss_preview import Loss, preview_loss
+from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
@@ -42,6 +46,7 @@ from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.store import Store
 from tests.simulation.cloud import SimInstance
+from tests.support import previews
 from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, SeededClock, join_token
@@ -229,10 +234,11 @@ class ElasticFleet:
         self.store.write(work)
         self._settle()
 
-    def join(self, name: str, vcpu: int = 2, drivers: tuple[Driver, ...] = DRIVERS) -> None:
+    def join(self, name: str, vcpu: int = 2, drivers: tuple[Driver, ...] = DRIVERS, zone: str = "") -> None:
         """Add a node to the fixed tier."""
         self.store.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
-        self._connect(Agent(self, name, f"join-{name}", Inventory(vcpu * 1000, vcpu, 4096, name, drivers=drivers)))
+        inventory = Inventory(vcpu * 1000, vcpu, 4096, name, zone=zone, drivers=drivers)
+        self._connect(Agent(self, name, f"join-{name}", inventory))
         self._settle()
 
     def exit(self, job: str, code: int) -> None:
@@ -328,9 +334,16 @@ class ElasticFleet:
         reasons = (conditions.find(job.status.conditions, "Ready") for job in jobs)
         return bool(jobs) and all(ready is not None and ready.reason == "Running" for ready in reasons)
 
-    def preview_drain(self, node: str) -> Document:
-        with self.store.read() as tx:
-            return preview_drain(tx, [node], DrainSpec(node=node), self.manager.fleet)
+    def plan(self, **bundles: Document | None) -> list[Preview]:
+        return previews.plan(self.store, self.manager.fleet, **bundles)
+
+    def preview_drain(self, *nodes: str, **spec: Any) -> Document:
+        with previews.sandbox_of(self.store, self.manager.fleet) as sandbox:
+            return drain_preview.preview_drain(sandbox, nodes, DrainSpec(node=nodes[0], **spec))
+
+    def lose(self, *losses: str) -> Document:
+        with previews.sandbox_of(self.store, self.manager.fleet) as sandbox:
+            return preview_loss(sandbox, [Loss.parse(loss) for loss in losses])
 
     def why(self, name: str) -> Report:
         return self.why_of(self.get(name))
@@ -338,8 +351,8 @@ class ElasticFleet:
     def why_of(self, resource: Any) -> Report:
         fleet = self.manager.fleet
         with self.store.read() as tx:
-            plan = explain(tx, resource, fleet, 0.0) if isinstance(resource, Job) else None
-            return build_report(tx, resource, Sources(plan, partial(preview_drain, fleet=fleet)))
+            plan = explain(FleetReader(tx, fleet, 0.0), resource) if isinstance(resource, Job) else None
+            return build_report(tx, resource, Sources(plan, partial(preview_drain, tx, fleet.copy())))
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from rmctl.store.db.tables import allocations, node_scalars, pool_rollup
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import checksum
-from tests.support.builders import a_bundle, a_job_spec, a_pool
+from tests.support.builders import a_bundle, a_job_entry, a_job_spec, a_pool
 
 POOLS = ("encode", "edge", "batch")
 WAITING, FAILING = 14, 2
@@ -96,6 +96,7 @@ def _claim(number: int, count: int) -> dict[str, Any]:
         "id": f"a-{number}",
         "uid": f"job-{number}",
         "owner_name": job,
+        "instance": f"job-{number}.1.1",
         "node": node,
         "pool": node.partition("-")[0],
     }
@@ -119,7 +120,8 @@ def _job(tx: Tx, number: int, count: int) -> None:
     name, node = _name(number), _node_name(number, count)
     pool = node.partition("-")[0]
     ready = condition("Ready", True, "AllRunning", "1 of 1 jobs runs")
-    bundle = put(tx, Ref("bundle", name, "default"), a_bundle(pool=pool), ready)
+    entry = a_job_entry("encode", requirements={"requiredGpuCapacity": 1} if number < WAITING else {})
+    bundle = put(tx, Ref("bundle", name, "default"), a_bundle(entry, pool=pool), ready)
     spec, ref = a_job_spec("encode", bundle=name, pool=pool), Ref("job", f"{name}.primary.encode", "default")
     if number < WAITING:
         spec["requirements"]["requiredGpuCapacity"] = 1
@@ -135,4 +137,4 @@ def _job(tx: Tx, number: int, count: int) -> None:
     else:
         running = condition("Ready", True, "Running", f"is running on {node}")
         job = put(tx, ref, spec, running, owner=bundle.uid, phase="running", node=node)
-        ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, "i-1", pool, node, 500, 0, 64, ()))
+        ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, f"{job.uid}.1.1", pool, node, 500, 0, 64, ()))

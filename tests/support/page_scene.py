@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
-from sqlalchemy import insert
+from sqlalchemy import delete, insert
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.planning.drain_preview import preview_drain
-from rmctl.controllers.planning.preview import explain
+from rmctl.controllers.planning.explanation import explain
 from rmctl.resources.conditions import condition, merge
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kind import KindSchema
@@ -30,6 +30,7 @@ from rmctl.resources.registry import define
 from rmctl.store import events, nodes, resources, workflow_runs, workflow_steps
 from rmctl.store.capacity import device_bookings, fleet_capacity, ledger, usage
 from rmctl.store.db.tables import machines, pool_usage
+from rmctl.store.db.tables import queue as queue_table
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec
 from tests.support.http_serving import API, ApiServer, a_document, serving
@@ -71,8 +72,8 @@ def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
     """Serve `jobs` jobs on `count` nodes (at least 45 of each), plus one extra job and five cloud instances."""
     define("note")
     with serving(
-        explain=lambda tx, job: explain(tx, job, fleet, 0.0),
-        preview_drain=lambda tx, names, spec: preview_drain(tx, names, spec, fleet),
+        explain=lambda tx, job: explain(FleetReader(tx, fleet, 0.0), job),
+        copy_fleet=lambda: fleet.copy(),
         shape=lambda ref: KindSchema(ref.kind, "", {"spec": {"properties": {"text": {"column": "Text"}}}}),
     ) as served:
         write = served.store.write
@@ -84,6 +85,7 @@ def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
         for part in (_devices, _hostile_job, _history, _migrations):
             write(part)
         run = write(_run)
+        write(lambda tx: tx.write(delete(queue_table)))  # everything counts as reconciled, also in a preview
         fleet = Fleet(served.store)
         fleet.hydrate()
         yield Scene(served, f"http://127.0.0.1:{served.port}/ui", _pages(run))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.preview import Preview, preview
+from rmctl.controllers.planning.preview import Preview
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
@@ -14,7 +13,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
-from rmctl.store.draft import Draft
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.elastic_fleet import DRIVERS, Agent, ElasticFleet
 
@@ -98,15 +96,7 @@ class QueueStage:
 
     def plan(self, **bundles: Document) -> list[Preview]:
         """Preview new bundles in the default project, in order."""
-        fleet = self.fleet.manager.fleet
-
-        def previews(tx: Any) -> list[Preview]:
-            created = [resources.create(tx, _ref("bundle", name), document) for name, document in bundles.items()]
-            planned = fleet_after(tx, created, fleet)
-            return [job for bundle in created for job in preview(tx, bundle, fleet, planned)]
-
-        with self.fleet.store.read() as snapshot:
-            return previews(Draft(snapshot, self.fleet.clock.token, lambda: None))
+        return self.fleet.plan(**bundles)
 
 
 def ready(resource: Any) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from starlette.requests import Request
@@ -17,6 +18,7 @@ from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
+from rmctl.api.http.sandboxes import copy_fleet, preview_drain
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -42,10 +44,11 @@ class Why(RouteGroup):
         ref = requested_ref(request)
 
         def read(tx: Tx) -> Report:
+            fleet = copy_fleet(tx, self._services) if ref.kind == "node" else None
             resource, explanation = resources.get(tx, ref), None
             if isinstance(resource, Job) and resource.status.phase == "pending" and not resource.deleting:
                 explanation = self._services.explain(tx, resource)
-            return build_report(tx, resource, Sources(explanation, self._services.preview_drain))
+            return build_report(tx, resource, Sources(explanation, partial(preview_drain, tx, fleet)))
 
         report = await self._threads.read(read)
         return messages.json_response(

@@ -8,13 +8,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import audit, messages, queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request, not_found
 from rmctl.api.http.resources import uncordoning
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
+from rmctl.api.http.sandboxes import copy_fleet, preview_drain
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
@@ -45,8 +46,9 @@ class DrainRoutes(RouteGroup):
         by, dry_run = messages.caller(request).name, write_options(request).dry_run
 
         def preview(tx: Tx) -> Document:
+            fleet = copy_fleet(tx, self._services)
             check_nodes(tx, nodes)
-            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **self._services.preview_drain(tx, nodes, spec)}
+            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **preview_drain(tx, fleet, nodes, spec)}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             check_nodes(tx, nodes)
@@ -54,7 +56,8 @@ class DrainRoutes(RouteGroup):
             return {"kind": "DrainRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
         if dry_run:
-            previewed = await self._threads.read(preview)
+            is_brief = queries.flag(request.query_params, "brief")
+            previewed = await (self._threads.read(preview) if is_brief else self._threads.write(preview, dry_run=True))
             return messages.json_response(previewed, warnings=previewed["warnings"])
         result, warnings = await self._threads.write(drain)
         return messages.json_response(result, 202, warnings=warnings)

@@ -12,16 +12,20 @@ from rmctl.api.http.operations.drains import check_nodes, read_nodes
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.api.http.sandboxes import copy_fleet, preview_drain
 from rmctl.controllers.fleet import interruptions
+from rmctl.controllers.kinds.interruption import DRAIN_MARGIN_SECONDS, drain_end
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.interruption import InterruptionSpec
+from rmctl.resources.model import updated
 from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.store.db.transaction import Tx
 
 OPTIONS = ("kind", "deadline", "reason", "strategies", "lapseAfterSeconds")
 """The interruption spec fields that a request can set."""
+EVICTED_NOW = f"the deadline is within {DRAIN_MARGIN_SECONDS:g}s, so jobs are evicted now instead of being moved"
 MAX_DEADLINE_SECONDS = 366 * 86_400
 
 
@@ -51,8 +55,15 @@ class InterruptionRoutes(RouteGroup):
             """Return outage warnings. A rebalance recommendation may never drain the node, so it is not previewed."""
             if spec.kind != "spot-interruption":
                 return []
-            drain = DrainSpec(node=nodes[0], force=True, reason=spec.kind, strategies=spec.strategies)
-            return list(self._services.preview_drain(tx, nodes, drain)["warnings"])
+            fleet = copy_fleet(tx, self._services)
+            check_nodes(tx, nodes)
+            deadline = spec.deadline if remaining_seconds is None else tx.now + remaining_seconds
+            timeout_ms = max(round((drain_end(updated(spec, deadline=deadline), tx.now) - tx.now) * 1000), 0)
+            drain = DrainSpec(
+                node=nodes[0], force=True, reason=spec.kind, strategies=spec.strategies, timeout_ms=timeout_ms
+            )
+            previewed = preview_drain(tx, fleet, nodes, drain)
+            return [*([EVICTED_NOW] if previewed["jobs"] and not timeout_ms else []), *previewed["warnings"]]
 
         outages = await self._threads.read(preview)
         result, warnings = await self._threads.write(interrupt)

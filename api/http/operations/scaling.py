@@ -15,11 +15,12 @@ from rmctl.api.http.problems import bad_request
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, request_size, writes
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
-from rmctl.api.http.resources.placement_preview import copy_fleet, preview_admission
+from rmctl.api.http.resources.placement_preview import preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import describe_volumes
 from rmctl.api.http.roles import action_paths
+from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.bundle import Bundle
@@ -54,11 +55,13 @@ class ScaleRoutes(RouteGroup):
             fleet = copy_fleet(tx, self._services) if options.dry_run else None
             written = scale(tx, ref, wanted, options, References(tx, criteria=self._services.criteria))
             audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
-            if fleet is None:
+            notices = pause_warnings(tx)
+            if not options.dry_run:
                 document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": [batch.result_document(written)]}
             else:
-                document = plan_document([written], preview_admission(tx, self._services, fleet, [written], caller))
-            return document, (*pause_warnings(tx), *(batch.prefix_warning(ref, text) for text in written.warnings))
+                admission = preview_admission(tx, fleet, [written], caller)
+                document, notices = plan_document([written], admission), (*notices, *admission.warnings)
+            return document, (*notices, *(batch.prefix_warning(ref, text) for text in written.warnings))
 
         document, warnings = await self._threads.write(write, dry_run=options.dry_run, rehearse=True)
         return messages.json_response(document, warnings=warnings)

@@ -28,11 +28,12 @@ from rmctl.api.http.resources import batch, field_ownership, request_refs, reque
 from rmctl.api.http.resources.attached_secrets import with_current_revisions
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.resources.placement_preview import copy_fleet, preview_admission
+from rmctl.api.http.resources.placement_preview import preview_admission
 from rmctl.api.http.resources.plan import plan_document
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.volumes import reclaim_volumes
 from rmctl.api.http.roles import action_paths
+from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.undo_guarding import undone_fields
 from rmctl.controllers.workloads.expansion import template_names
@@ -139,8 +140,9 @@ def run_undo(
     fleet = copy_fleet(tx, services) if dry_run else None
     steps = undo_all(tx, requests, options, caller, services.criteria, planned=dry_run)
     results = [written for _, written in steps]
-    if fleet is not None:
-        document = plan_document(results, preview_admission(tx, services, fleet, results, caller))
+    pauses = pause_warnings(tx)
+    if dry_run:
+        document = plan_document(results, preview_admission(tx, fleet, results, caller))
     else:
         document = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
     for (step, written), item in zip(steps, document["items"], strict=True):
@@ -148,7 +150,7 @@ def run_undo(
         if step.restart is not None:
             show_restarts(item)
     warnings = [batch.prefix_warning(written.resource.ref, text) for written in results for text in written.warnings]
-    return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *warnings)
+    return {"apiVersion": "rmctl/v1", **document}, (*pauses, *warnings)
 
 
 def result_of(step: UndoStep, written: writes.WriteResult) -> Document:

@@ -9,12 +9,14 @@ from typing import NamedTuple
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.parts.devices import DeviceModelCount, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
+from rmctl.api.http.pages.parts.losses import Losses, read_losses
 from rmctl.api.http.pages.render import format_vcpu, page_url
 from rmctl.api.http.presentation import read_tiers
 from rmctl.api.http.presenters.base import Tiers
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
+from rmctl.controllers.fleet.view import Fleet as FleetState
 from rmctl.store.capacity import fleet_capacity, ledger
 from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
 from rmctl.store.db.transaction import Tx
@@ -70,6 +72,7 @@ class Fleet(NamedTuple):
     """The pool that the page is filtered to, or empty."""
     devices: tuple[DeviceModelCount, ...]
     shows_names: bool
+    losses: Losses
 
 
 class MapInputs(NamedTuple):
@@ -94,7 +97,7 @@ class MapInputs(NamedTuple):
         return CapacityUsage(sum(count.number for count in counts), sum(count.number - count.free for count in counts))
 
 
-def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
+def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "", copy: FleetState | None = None) -> Fleet:
     """Build the fleet page. Raises a 400 problem if `shown` or `pool` is invalid."""
     if shown not in MAP_RESOURCES:
         raise bad_request(f'show: expected one of {", ".join(MAP_RESOURCES)}, got "{printable(shown)}"')
@@ -124,6 +127,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
         pool,
         count_models(tx, nodes),
         len(nodes) <= MAX_NAMED_SQUARES,
+        read_losses(tx, copy, [pool] if pool else pools),
     )
 
 

@@ -35,6 +35,7 @@ from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
+from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.fleet.status_index import StatusSnapshot
@@ -194,7 +195,9 @@ class Pages:
 
     async def fleet(self, request: Request) -> Response:
         shown, pool = request.query_params.get("show") or "vcpu", request.query_params.get("pool", "")
-        return await self._show(request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown, pool))
+        return await self._show(
+            request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown, pool, copy_fleet(tx, self._services))
+        )
 
     async def runs(self, request: Request) -> Response:
         return await self._show(request, "runs", "runs", lambda tx, lines: runs(tx, lines.limited_to))

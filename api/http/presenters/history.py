@@ -63,7 +63,7 @@ def placement_rows(tx: Tx, job: Job) -> tuple[Row, ...]:
 
 def _advantage(ranked: Sequence[Any], tied: Sequence[Any]) -> str:
     if tied:
-        return f"picked at random from {len(tied)} nodes that tie on every criterion but the last"
+        return f"drawn from {len(tied)} nodes that tie on every criterion but the last"
     return "the only node that fits" if len(ranked) == 1 else ""
 
 

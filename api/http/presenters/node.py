@@ -218,7 +218,7 @@ def _drain_advice(tx: Tx, node: Node, preview: DrainPlanner) -> tuple[str, ...]:
     fixed = pool.spec.fixed_tier if pool else None
     if fixed is None:
         return ()
-    drain = preview(tx, (node.name,), DrainSpec(node=node.name))
+    drain = preview((node.name,), DrainSpec(node=node.name))
     names = sorted({job["target"] or "" for job in drain["jobs"]})
     targets = [resources.by_name(tx, Node, name) if name else None for name in names]
     on_fixed = all(target and target.spec.tier in (None, fixed.name) for target in targets)

@@ -20,8 +20,9 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import attached_secrets, pruning, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
+from rmctl.api.http.resources.placement_preview import AdmissionPreview, preview_admission
 from rmctl.api.http.resources.references import References
+from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
@@ -80,12 +81,13 @@ class BatchRoutes(RouteGroup):
         ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str], Document]:
             fleet = copy_fleet(tx, self._services) if wants_admission else None
             written = apply(tx, submissions, options, self._services.criteria, audited=caller, rehearsal=rehearsal)
-            pruned = pruning.run(tx, prune, options, fleet)
+            pruned = pruning.run(tx, prune, options)
             changed = [(result.resource, result.outcome == "configured" and result.spec_changed) for result in written]
+            pauses = pause_warnings(tx)
             return (
                 written,
-                None if fleet is None else preview_admission(tx, self._services, fleet, written, caller),
-                pause_warnings(tx),
+                preview_admission(tx, fleet, written, caller) if wants_admission else None,
+                pauses,
                 guard_batch(tx, caller, changed, options.undo_timeout_seconds) if not options.dry_run else [],
                 pruned,
             )
@@ -93,6 +95,9 @@ class BatchRoutes(RouteGroup):
         written, preview, pause_notices, guards, pruned = await self._threads.write(
             apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
+        if not options.dry_run and not caller.is_limited and self._services.has_promises():
+            versions = [result.resource.resource_version for result in written if result.outcome != "unchanged"]
+            pruned |= {"checkSurvivalSince": str(min(versions))} if versions else {}
         respond = partial(_response, written, preview, pause_notices, guards, pruned)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
@@ -126,6 +131,7 @@ def _response(
     warnings = [
         *pause_notices,
         *(prefix_warning(result.resource.ref, text) for result in written for text in result.warnings),
+        *(() if preview is None else preview.warnings),
     ]
     body: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
     if preview is not None:

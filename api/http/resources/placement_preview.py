@@ -4,21 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from types import MappingProxyType
 from typing import NamedTuple
 
+from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import writes
-from rmctl.api.http.services import Caller, Preview, Services
-from rmctl.placement import FleetView
+from rmctl.api.http.sandboxes import open_sandbox, survival_warnings
+from rmctl.api.http.services import Caller
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
+from rmctl.controllers.planning.preview import JobPreviews, Preview
+from rmctl.controllers.planning.reservation_preview import ReservationPreviews
+from rmctl.controllers.planning.sandbox import Sandbox
+from rmctl.controllers.scheduling.current_catalogs import Catalogs, assume_refreshed
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
-from rmctl.resources.names import ROLES, Ref, display_ref, job_key
-from rmctl.store import changes
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.names import ROLES, Ref, display_ref, job_key, job_ref
+from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
+PREVIEWED = (Bundle, NodeService, Reservation, SparePool, Pool, Template, Node)
 MACHINE_FIELDS = (
     "name",
     "pool",
@@ -45,74 +61,119 @@ class AdmissionPreview(NamedTuple):
     items: tuple[Document, ...]
     launches: Document
     admission: Document
-
-
-def copy_fleet(tx: Tx, services: Services) -> FleetView:
-    """Return a copy of the fleet that is consistent with the draft's snapshot. Call before any other read on `tx`."""
-    with services.store.publishing:
-        changes.head(tx)  # SQLite takes the snapshot at the first read
-        return services.copy_fleet()
+    warnings: Sequence[str] = ()
+    """The pools' promises that the apply would break."""
 
 
 def preview_admission(
     tx: Tx,
-    services: Services,
-    fleet: FleetView,
+    fleet: Fleet | None,
     results: Sequence[writes.WriteResult],
     caller: Caller,
     *,
     traced: bool = False,
+    catalogs: Mapping[str, Catalogs] = MappingProxyType({}),
 ) -> AdmissionPreview:
-    """Place the resources written in `tx` in order, allocating capacity for each before placing the next.
+    """Run the controllers on what the draft has written. `fleet` must come from `copy_fleet`.
 
-    `fleet` must come from `copy_fleet`.
+    This may use up the draft's time, so the caller must not read from it afterwards.
     """
+    if fleet is None or not any(isinstance(written.resource, PREVIEWED) for written in results):
+        items: list[Document] = [{"placements": []} if isinstance(each.resource, Bundle) else {} for each in results]
+        return AdmissionPreview(tuple(items), {}, {"kind": "ok", "unplaceable": []})
+    with open_sandbox(tx, fleet) as sandbox:
+        subjects = sandbox.write(partial(_prepare, results, catalogs, fleet))
+        owners = [resource for resource in subjects if isinstance(resource, Bundle | NodeService)]
+        reservations = ReservationPreviews(sandbox, [entry for entry in subjects if isinstance(entry, Reservation)])
+        sandbox.enqueue(resource.ref for resource in subjects if isinstance(resource, SparePool))
+        jobs = JobPreviews(sandbox, owners, traced=traced).run()
+        preview = sandbox.read(partial(_read, sandbox, results, jobs, reservations, caller))
+        return preview if caller.is_limited else preview._replace(warnings=survival_warnings(sandbox))
+
+
+def preview_losses(
+    tx: Tx,
+    fleet: Fleet,
+    results: Sequence[writes.WriteResult],
+    catalogs: Mapping[str, Catalogs],
+    losses: Sequence[Loss],
+) -> Document:
+    """Preview the losses after the draft's changes have taken effect. Raises a 404 problem if one matches no node."""
+    with open_sandbox(tx, fleet) as sandbox:
+        sandbox.write(partial(_prepare, results, catalogs, fleet))
+        try:
+            return preview_loss(sandbox, losses)
+        except NothingToLose as error:
+            raise Problem(404, "NotFound", f"lose: {error}") from None
+
+
+def _prepare(
+    results: Sequence[writes.WriteResult], catalogs: Mapping[str, Catalogs], fleet: Fleet, tx: Tx
+) -> list[AnyResource]:
+    """Return the written resources as the sandbox stores them."""
+    stored = [resource for written in results if (resource := resources.find(tx, written.resource.ref))]
+    for pool in (resource for resource in stored if isinstance(resource, Pool)):
+        assume_refreshed(tx, pool, catalogs.get(pool.name, {}), fleet.scheduling)
+    return stored
+
+
+def _read(
+    sandbox: Sandbox,
+    results: Sequence[writes.WriteResult],
+    jobs: Mapping[Ref, Sequence[Preview]],
+    reservations: ReservationPreviews,
+    caller: Caller,
+    reader: FleetReader,
+) -> AdmissionPreview:
     items: list[Document] = []
     unplaceable: list[Document] = []
-    bundles = [written.resource for written in results if isinstance(written.resource, Bundle)]
-    scratch = services.scratch(tx, bundles, fleet)
     job_warnings: dict[tuple[str, str], list[str]] = {}
     for written in results:
         for job, text in written.interrupted.job_warnings:
             job_warnings.setdefault((written.resource.project, job), []).append(text)
+    names = sandbox.launches.placeholders()
     for written in results:
         item: Document = {}
-        match written.resource:
-            case Bundle() | NodeService() as owner:
-                if isinstance(owner, Bundle):
-                    previews = services.plan(tx, owner, traced, scratch)
-                else:
-                    previews = services.plan_service(tx, owner, scratch)
-                previews = [_with_warnings(preview, job_warnings, owner.project) for preview in previews]
-                item["placements"] = [_preview_document(preview) for preview in previews]
+        ref = written.resource.ref
+        match reader.find(ref):
+            case Bundle() | NodeService():
+                previews = [_with_warnings(preview, job_warnings, ref.project) for preview in jobs[ref]]
+                item["placements"] = [_preview_document(preview, names) for preview in previews]
                 item["warnings"] = [text for preview in previews for text in _warnings(preview)]
-                unplaceable += [
-                    _unplaceable_document(owner.ref, preview)
-                    for preview in previews
-                    if preview.outcome == "unschedulable"
-                ]
-            case Reservation() as reservation:
-                item["preview"] = reservation_preview = services.preview_reservation(tx, reservation, scratch)
+                unplaceable += [_unplaceable_document(ref, job) for job in previews if job.outcome == "unschedulable"]
+            case Reservation():
+                item["preview"] = booking = reservations.read(ref, reader)
                 if caller.is_limited:  # hide other projects' reservations, which the caller cannot preempt
-                    reservation_preview.pop("preemptible", None)
-                if not reservation_preview.get("fits", True) and not reservation_preview.get("queued"):
-                    unplaceable.append(
-                        {**_ref_document(reservation.ref), "reason": reservation_preview.get("reason", "")}
-                    )
-            case SparePool() as spares:
-                obstacle = services.plan_spares(tx, spares, scratch)
-                item["warnings"] = [f"{spares.ref} would have too few spares: {obstacle}"] if obstacle else []
+                    booking.pop("preemptible", None)
+                if not booking["fits"] and not booking.get("queued"):
+                    unplaceable.append({**_ref_document(ref), "reason": booking["reason"]})
+            case SparePool(status=status):
+                stalled = conditions.find(status.conditions, "Stalled")
+                item["warnings"] = [f"{ref} would have too few spares: {stalled.message}"] if stalled else []
             case _:
                 pass
         items.append(item)
-    launches: Document = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.launches else {}
-    if caller.is_limited and launches:  # budgets and provider settings are private to the pool
-        launches["machines"] = [
-            {name: machine[name] for name in MACHINE_FIELDS if name in machine} for machine in launches["machines"]
-        ]
-        launches["spend"] = []
-    kind = "noCapacity" if unplaceable else "ok"
-    return AdmissionPreview(tuple(items), launches, {"kind": kind, "unplaceable": unplaceable})
+    launches = sandbox.launches.to_document(_jobs_by_node(sandbox, jobs), reader)
+    if caller.is_limited and launches:  # budgets, provider settings and other projects' instances are private
+        visible = (machine for machine in launches["machines"] if machine["jobs"])
+        launches = {
+            "machines": [{key: each[key] for key in MACHINE_FIELDS if key in each} for each in visible],
+            "spend": [],
+        }
+    admission: Document = {"kind": "noCapacity" if unplaceable else "ok", "unplaceable": unplaceable}
+    return AdmissionPreview(
+        tuple(items), launches, admission | ({"incomplete": sandbox.problem} if sandbox.problem else {})
+    )
+
+
+def _jobs_by_node(sandbox: Sandbox, jobs: Mapping[Ref, Sequence[Preview]]) -> dict[str, list[str]]:
+    by_node: dict[str, list[str]] = {}
+    for owner, previews in jobs.items():
+        for preview in previews:
+            slots = sandbox.jobs[job_ref(preview.job, owner.project)].allocations if preview.tasks else ()
+            for node in dict.fromkeys(filter(None, (preview.machine, *(slot.node for slot in slots)))):
+                by_node.setdefault(node, []).append(preview.job)
+    return by_node
 
 
 def _with_warnings(preview: Preview, warnings: Mapping[tuple[str, str], Sequence[str]], project: str) -> Preview:
@@ -144,7 +205,7 @@ def _warnings(preview: Preview) -> Iterator[str]:
         yield f"{name}: no node in its pool has {capability}"
 
 
-def _preview_document(preview: Preview) -> Document:
+def _preview_document(preview: Preview, machines: Mapping[str, str]) -> Document:
     document: Document = {
         "job": preview.job,
         "answer": preview.outcome,
@@ -152,28 +213,18 @@ def _preview_document(preview: Preview) -> Document:
         "tier": preview.tier,
         "sentence": preview.message,
     }
-    if preview.times:
-        document["runTimes"] = [rfc3339(at) for at in preview.times]
-    if preview.machine is not None:
-        document["machine"] = preview.machine
-    if preview.reservation is not None:
-        document["reservation"] = preview.reservation
-    if preview.drawn:
-        document["drawn"] = list(preview.drawn)
-    if preview.pulls:
-        document["pulls"] = preview.pulls
-    if preview.waits_for:
-        document["waitsFor"] = preview.waits_for
-    if preview.tasks:
-        document["tasks"] = preview.tasks
-    if preview.reloads:
-        document["reloads"] = list(preview.reloads)
-    if preview.would_fit:
-        document["wouldFit"] = list(preview.would_fit)
-    if preview.missing:
-        document["missing"] = list(preview.missing)
-    if preview.warnings:
-        document["warnings"] = list(preview.warnings)
-    if preview.tree:
-        document["trace"] = preview.tree
-    return document
+    optional = {
+        "runTimes": [rfc3339(at) for at in preview.times],
+        "machine": preview.machine and machines[preview.machine],
+        "reservation": preview.reservation,
+        "drawn": list(preview.drawn),
+        "pulls": preview.pulls,
+        "waitsFor": preview.waits_for,
+        "tasks": preview.tasks,
+        "reloads": list(preview.reloads),
+        "wouldFit": list(preview.would_fit),
+        "missing": list(preview.missing),
+        "warnings": list(preview.warnings),
+        "trace": preview.tree,
+    }
+    return document | {key: value for key, value in optional.items() if value}

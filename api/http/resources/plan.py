@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -11,21 +12,27 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import messages, queries, roles
+from rmctl.api.http import messages, projects, queries, roles
+from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
+from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources import batch, pruning, writes
-from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.api.http.resources.placement_preview import AdmissionPreview, copy_fleet, preview_admission
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
+from rmctl.api.http.resources.placement_preview import AdmissionPreview, preview_admission, preview_losses
+from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.cloud.catalog_report import catalog_status
-from rmctl.controllers.scheduling.current_catalogs import Catalogs, use_in_draft
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.loss_preview import Loss
+from rmctl.controllers.planning.survival import find_new_failures
+from rmctl.controllers.scheduling.current_catalogs import Catalogs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
 from rmctl.store.db.transaction import Tx
-from rmctl.store.draft import has_new_spec
 
 CATALOG_TIMEOUT_SECONDS = 20.0
+AFTER_APPLY_SECONDS = 0.2
 
 
 class CatalogPreviews:
@@ -67,21 +74,23 @@ class PlanRoutes(RouteGroup):
         self._catalogs = CatalogPreviews(services)
 
     def routes(self) -> list[Route]:
-        return [Route(f"{ROOT}/plan", self.plan, methods=["POST"])]
+        return [Route(f"{ROOT}/plan", self.plan, methods=["POST"]), Route(f"{ROOT}/survival", self.survival)]
 
     async def plan(self, request: Request) -> Response:
-        """Apply the batch to a draft, outside the writer, and run the placer on its jobs.
-
-        Jobs that would stop or restart release their capacity first. The documents are then placed in order, each
-        allocating its capacity before the next is placed.
-        """
-        options, submissions, _, prune = await batch.read_request(request, self._services.secrets, planned=True)
-        options = replace(options, dry_run=True)
+        """Apply the batch to a draft, outside the writer, and run the controllers on it in a sandbox."""
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
+        losses = _read_losses(request.query_params.getlist("lose"), caller)
+        has_documents = not losses or request.headers.get("content-length", "1") != "0"
+        options, submissions, _, prune = (
+            await batch.read_request(request, self._services.secrets, planned=True)
+            if has_documents
+            else batch.Batch(write_options(request), [], rehearse=False, prune=None)
+        )
+        options = replace(options, dry_run=True)
 
         def changed_pools(tx: Tx) -> list[Pool]:
             results = batch.apply(tx, submissions, options, self._services.criteria)
-            written = (result.resource for result in results if has_new_spec(tx, result.resource.ref))
+            written = (result.resource for result in results if result.outcome == "created" or result.spec_changed)
             return [pool for pool in written if isinstance(pool, Pool) and pool.spec.elastic_tier is not None]
 
         needs_catalogs = self._catalogs.is_allowed_for(caller) and any(item.ref.kind == "pool" for item in submissions)
@@ -90,24 +99,51 @@ class PlanRoutes(RouteGroup):
 
         def apply_and_preview(tx: Tx) -> Response:
             fleet = copy_fleet(tx, self._services)
-            for name, previewed in catalogs.items():
-                use_in_draft(tx, name, previewed)
             results = batch.apply(tx, submissions, options, self._services.criteria)
-            pruned = pruning.run(tx, prune, options, fleet)
-            warnings = [
+            pruned = pruning.run(tx, prune, options)
+            warnings = list(pause_warnings(tx))
+            warnings += [
                 batch.prefix_warning(result.resource.ref, text) for result in results for text in result.warnings
             ]
-            plan = plan_document(results, preview_admission(tx, self._services, fleet, results, caller, traced=traced))
+            loss = {"loss": preview_losses(tx, fleet.copy(), results, catalogs, losses)} if fleet and losses else {}
+            admission = preview_admission(tx, fleet, results, caller, traced=traced, catalogs=catalogs)
+            plan = plan_document(results, admission) | loss
             placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
             given = {text for result in results for text in result.warnings}
             texts = (f"{job['job']} {text}" for job in placements for text in job.get("warnings", ()))
             warnings += [text for text in texts if text not in given]
+            warnings += admission.warnings
             if summaries := catalog_summaries(pools, catalogs):
                 plan["catalogs"] = summaries
                 warnings += catalog_warnings(summaries)
-            return messages.json_response(plan | pruned, warnings=(*pause_warnings(tx), *warnings))
+            return messages.json_response(plan | pruned, warnings=warnings)
 
         return await self._threads.write(apply_and_preview, dry_run=True)
+
+    async def survival(self, request: Request) -> Response:
+        """Briefly check for promised losses that pools have stopped surviving since a revision, as after an apply."""
+        since = request.query_params.get("since", "0")
+        if not (since.isascii() and since.isdigit() and len(since) < 20):
+            raise bad_request(f'since: expected a resource version, got "{printable(since)}"')
+
+        def check(tx: Tx) -> list[str]:
+            if (fleet := copy_fleet(tx, self._services)) is None:
+                return []
+            deadline, reader = time.monotonic() + AFTER_APPLY_SECONDS, FleetReader(tx, fleet, 0.0)
+            return list(find_new_failures(reader, fleet, lambda: time.monotonic() < deadline, int(since)))
+
+        warnings = await self._threads.read(check)
+        return messages.json_response(
+            {"kind": "Survival", "apiVersion": "rmctl/v1", "warnings": warnings}, warnings=warnings
+        )
+
+
+def _read_losses(texts: Sequence[str], caller: Caller) -> list[Loss]:
+    if texts and caller.is_limited:
+        raise projects.denied(caller, "plan the loss of nodes")
+    if invalid := [text for text in texts if Loss.parse(text) is None or not text.isprintable()]:
+        raise bad_request(f'lose: expected node/NAME, zone=ZONE or tier=TIER, got "{printable(invalid[0])}"')
+    return list(filter(None, map(Loss.parse, texts)))
 
 
 def plan_document(results: Sequence[writes.WriteResult], preview: AdmissionPreview) -> Document:

@@ -21,7 +21,6 @@ from rmctl.api.http.resources.volumes import (
 )
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.workloads.expansion import TEMPLATE_LABEL
-from rmctl.placement import FleetView
 from rmctl.resources import selectors
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
@@ -31,7 +30,6 @@ from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
-from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import managed_fields
@@ -88,10 +86,10 @@ def _not_selected(ref: Ref, selector: str) -> Problem:
     return Problem(422, "Invalid", cause.message, ref=ref, causes=[cause], hint=hint)
 
 
-def run(tx: Tx, prune: Prune | None, options: WriteOptions, fleet: FleetView | None = None) -> Document:
+def run(tx: Tx, prune: Prune | None, options: WriteOptions) -> Document:
     """Delete the omitted resources after the batch's writes, and return the fields to add to the response.
 
-    Their capacity is released in `fleet`, the copy that a preview uses. Raises Problem if data would be lost.
+    Raises Problem if data would be lost.
     """
     if prune is None:
         return {}
@@ -110,10 +108,6 @@ def run(tx: Tx, prune: Prune | None, options: WriteOptions, fleet: FleetView | N
             items.append(item | {"outcome": "kept", "usedBy": list(map(str, kept[ref]))})
             continue
         jobs = list_jobs(tx, resource.uid)
-        if fleet is not None:
-            for owner in (resource, *jobs):
-                for allocation in ledger.list_allocations(tx, uid=owner.uid):
-                    fleet.drop_claim(allocation.id)
         writes.delete(tx, ref, options.caller)
         ends = [{"job": job_display_name(job.name)} for job in jobs if job.status.phase in RUNNING_PHASES]
         lost = [volume.to_document() for volume in volumes[ref]]

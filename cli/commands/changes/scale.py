@@ -17,7 +17,7 @@ from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, out_lines, print_info
 from rmctl.cli.views.changes import interrupted_lines
-from rmctl.cli.views.previews import launch_lines
+from rmctl.cli.views.previews import launch_lines, refuse_incomplete
 
 
 def scale(
@@ -66,6 +66,7 @@ def scale(
         out_lines([f"{bundle} scaled: {entry} has count {count}", *interrupted_lines(item)])
         print_info("To keep this count, also set it in the manifest: the next apply uses the count in the file.")
     if dry_run:
+        refuse_incomplete(response.get("admission", {}))
         return 0 if fits(item) else UNSCHEDULABLE
     if wait:
         await_ready(session, [bundle], timeout_seconds)

@@ -15,7 +15,7 @@ from rmctl.cli.errors import UNSCHEDULABLE, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out_lines, print_info
-from rmctl.cli.views.previews import launch_lines
+from rmctl.cli.views.previews import launch_lines, refuse_incomplete
 
 
 def undo(
@@ -58,6 +58,7 @@ def undo(
     else:
         out_lines(undone_lines(items))
     if dry_run:
+        refuse_incomplete(response.get("admission", {}))
         return 0 if all(map(fits, items)) else UNSCHEDULABLE
     if wait:
         # A bundle reports its halt until it has seen the reverted template, so the template has to be ready first.

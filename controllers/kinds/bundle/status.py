@@ -331,7 +331,7 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
     job_to_move = backup if shared else None
     for text, job in on_one_node(bundle, services):
         violations.append(("SameNode", text))
-        job_to_move = job_to_move or job
+        job_to_move = job_to_move or (None if job.spec.node else job)
     if violations:
         remedy = (
             "" if job_to_move is None else f". Run {quoted('migrate', Name(job_to_move.ref))} to find a better node"

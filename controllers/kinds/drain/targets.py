@@ -9,11 +9,10 @@ from types import MappingProxyType
 from rmctl.controllers.cloud.launch_limits import image_refusals
 from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.scheduling import placement_requests
-from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
-from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
+from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial
+from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.kinds.job import Job
@@ -58,54 +57,36 @@ def find_targets(
     owners = {placement_requests.owner_of(job.ref) for job in jobs}
     drained = [node for name in nodes if (node := plans.fleet.node(name)) is not None]
     leaving = [claim.allocation for node in drained for claim in node.claims.values() if claim.owner in owners]
-    with plans.fleet.without(leaving) as fleet:
-        search = _Search(plans, fleet, dict(plans.provisioners), dict.fromkeys(nodes, BEING_DRAINED), now)
-        try:
-            return {job.ref: search.find(job, known.get(job.ref)) for job in jobs}
-        finally:
-            for allocation in search.planned:
-                fleet.drop_claim(allocation)
-            for name in search.launched:
-                fleet.remove_node(name)
+    with plans.fleet.without(leaving) as fleet, Trial(fleet) as trial:
+        search = _Search(plans, trial, dict.fromkeys(nodes, BEING_DRAINED), now)
+        return {job.ref: search.find(job, known.get(job.ref)) for job in jobs}
 
 
 @dataclass
 class _Search:
-    """Allocates each target in `fleet` as it is found, and records the allocations in `planned`."""
-
     plans: PlacementInputs
-    fleet: FleetView
-    provisioners: dict[str, Provisioner]
+    trial: Trial
     excluded: Mapping[str, str]
     now: float
-    planned: list[str] = field(default_factory=list)
-    launched: dict[str, str] = field(default_factory=dict)
-    """Placeholder nodes added for new instances, mapped to their descriptions."""
     suggestions_computed: int = 0
 
     def find(self, job: Job, known: MoveTarget | None) -> MoveTarget:
-        provisioner = self.provisioners.get(job.spec.pool)
+        provisioner = self.plans.provisioners.get(job.spec.pool)
         if provisioner is None:
             return MoveTarget(None, missing_pool(job.spec.pool, "bundle"))
-        limited, allocation = provisioner.for_job(job, job.status, self.now), f"drain/{job.uid}"
-        result = schedule([Ask(self._request(job), allocation)], self.fleet, limited)
-        request = result.request
+        fleet, limited = self.trial.fleet, provisioner.for_job(job, job.status, self.now)
+        result = self.trial.schedule([Ask(self._request(job), f"drain/{job.uid}")], limited)
         if isinstance(result, Granted):
-            if (machine := result.assignments[0].machine) is not None:
-                self.launched[machine.node] = describe_plan(result.plan)
-                self.fleet.put_node(node_of(machine))
-                self.provisioners[job.spec.pool] = provisioner.after(machine)
-            placed = result.placed
-            self.planned.append(allocation)
-            self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
-            return MoveTarget(self.launched.get(placed.node, placed.node))
-        reason = result.describe(self.fleet, limited.policy)
+            launch = self.trial.launched.get(result.placed.node)
+            return MoveTarget(result.placed.node if launch is None else describe_plan(launch.plan))
+        limited = self.trial.remaining(limited)
+        reason = result.describe(fleet, limited.policy)
         if known is not None and known == _no_target(reason, known.would_fit):
             return known
         if self.suggestions_computed == MAX_SUGGESTIONS_PER_RECONCILE:
             return MoveTarget(None, reason)
         self.suggestions_computed += 1
-        return _no_target(reason, _suggest_fix(request, self.fleet, limited.policy))
+        return _no_target(reason, _suggest_fix(result.request, fleet, limited.policy))
 
     def _request(self, job: Job) -> Request:
         siblings = [
@@ -113,7 +94,13 @@ class _Search:
         ]
         refused = {refusal.node: refused_start(refusal.reason) for refusal in image_refusals(job.status, self.now)}
         request = placement_requests.request_for(
-            job.ref, job.spec, siblings, self.fleet, ever_ran=True, excluded={**refused, **self.excluded}, now=self.now
+            job.ref,
+            job.spec,
+            siblings,
+            self.trial.fleet,
+            ever_ran=True,
+            excluded={**refused, **self.excluded},
+            now=self.now,
         )
         return replace(request, spare="any")
 

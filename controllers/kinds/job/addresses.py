@@ -9,7 +9,6 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
 from rmctl.controllers.workloads.disruption import Request, Wait
 from rmctl.controllers.workloads.peers import after_backup, restarting_peers
-from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
 from rmctl.resources.records.event import Event
 
@@ -38,6 +37,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
         return permits.wait(builder, "addresses", verdict)
     builder = permits.take(builder, "addresses", verdict)
     restarted = builder.with_status(peers=current, attempt=status.next_attempt, next_node=status.node)
+    if spec.node or builder.job.data_node:  # a drain leaves it running, so moving a peer must not take it down
+        restarted = restarted.with_status(resuming=True)
     return restarted.adding(events=(Event("PeerMoved", f"restarted because {_describe_changes(changed)}"),))
 
 
@@ -81,5 +82,5 @@ def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> D
     The job keeps its allocation in the meantime, because other jobs may be waiting for its address in turn.
     """
     address = builder.view.node(node).address or None
-    ready = condition("Ready", False, "Starting", f"is assigned to {node} and {describe_missing(builder)}")
-    return builder.with_status(phase="starting", address=address).report(ready, placed_on=node, cite=cite)
+    message = f"is assigned to {node} and {describe_missing(builder)}"
+    return builder.with_status(phase="starting", address=address).holding("Address", message, node=node, cite=cite)

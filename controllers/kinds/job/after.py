@@ -16,7 +16,6 @@ from rmctl.controllers.workloads.dependencies import (
     progress_of,
 )
 from rmctl.resources.commands import quoted
-from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Verdict
 from rmctl.resources.kinds.job_dependencies import EntryKey
@@ -77,11 +76,11 @@ def wait(builder: DecisionBuilder, node: str | None = None, *, cite: Event | Non
     message = f"is waiting for {'its dependencies' if blocking is None else blocking.describe()}"
     stalled = _find_stall(builder)
     if node is None:
-        ready = condition("Ready", False, "WaitingForJob", message)
-        return builder.with_status(phase="pending").report(ready, stalled=stalled)
-    ready = condition("Ready", False, "WaitingForJob", f"is assigned to {node} and {message}")
+        return builder.with_status(phase="pending").holding("WaitingForJob", message, stalled=stalled)
     placed = builder.with_status(address=builder.view.node(node).address or None)
-    return placed.report(ready, placed_on=node, stalled=stalled, cite=cite)
+    return placed.holding(
+        "WaitingForJob", f"is assigned to {node} and {message}", node=node, stalled=stalled, cite=cite
+    )
 
 
 def _find_stall(builder: DecisionBuilder) -> tuple[str, str] | None:

@@ -18,7 +18,6 @@ from rmctl.controllers.kinds.job import (
     placement,
     ready_lists,
     reloading,
-    reservation_wait,
     running,
     shared_node,
     stopping,
@@ -28,7 +27,7 @@ from rmctl.controllers.kinds.job import (
 from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.decision import RETRY_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gang import placement as gang_placement
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
@@ -68,12 +67,7 @@ class JobController:
     """
 
     kind = "job"
-    watches = (
-        Watches(Migration, _migrated_job, on=("spec",)),
-        *after.WATCHES,
-        reservation_wait.WATCH,
-        volumes.WATCH,
-    )
+    watches = (Watches(Migration, _migrated_job, on=("spec", "metadata")), *after.WATCHES, volumes.WATCH)
     hooks = Hooks(removal=_drop_rows)
 
     def observe(self, resource: Job, reader: FleetReader) -> JobView | ArrayView:
@@ -90,7 +84,7 @@ class JobController:
             builder = step(builder)
         if view.outranked and builder.reserved:
             await_offer = AwaitOffer(resource.spec.pool)
-            return Decision(changes=(await_offer,), requeue_after=placement.RETRY_SECONDS, postponed=True)
+            return Decision(changes=(await_offer,), requeue_after=RETRY_SECONDS, postponed=True)
         return builder.decision()
 
 

@@ -20,9 +20,21 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.resources.conditions import Condition, complete_condition, condition, find
 from rmctl.resources.durations import HOUR
-from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
+from rmctl.resources.instants import next_after, whole_milliseconds
+from rmctl.resources.kinds.job import (
+    CAPACITY_WAITS,
+    Blocker,
+    Deferral,
+    DeferralReason,
+    DisruptionCause,
+    Job,
+    JobStatus,
+    Move,
+    Wait,
+    WaitReason,
+)
 from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
@@ -32,6 +44,19 @@ RECOVERY_MARGIN_SECONDS = 5.0
 """A crash loop is over once an instance has run this much longer than the one that crashed last."""
 MAX_RECOVERY_SECONDS = (15.0, 30.0, 60.0)
 """Limits that time after two, three and more failures. Two failures alone must not outlast the default alert delay."""
+RETRY_SECONDS = 30.0
+"""How often a job that needs capacity retries. Time windows, refusals and plugins change without a write."""
+LARGE_BACKLOG = 1000
+"""Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
+READY_REASONS: Mapping[WaitReason, str] = {
+    "BundleBroken": "Broken",
+    "DataLost": "DataLost",
+    "Gang": "WaitingForGang",
+    "Reservation": "WaitingForReservation",
+    "Volume": "WaitingForVolume",
+    "WaitingForJob": "WaitingForJob",
+}
+"""The reason of the Ready condition for each wait that does not report `Starting`."""
 
 
 @dataclass(frozen=True)
@@ -54,8 +79,8 @@ class DecisionBuilder(Builder[JobStatus]):
             allocation.instance: instances.state_of(allocation, job.spec, view, now) for allocation in view.allocations
         }
         status = after_clock_change(job.status, facts.clock_set_at, now)
-        if status.deferred is not None or status.blocker is not None or status.queue is not None:
-            status = updated(status, deferred=None, blocker=None, queue=None)  # recomputed by every reconcile
+        if status.wait or status.deferred or status.blocker or status.queue:  # recomputed by every reconcile
+            status = updated(status, wait=None, deferred=None, blocker=None, queue=None)
         return cls(job, view, facts, states, now=now, status=status)
 
     @property
@@ -104,9 +129,39 @@ class DecisionBuilder(Builder[JobStatus]):
     def launches_node(self) -> bool:
         return any(isinstance(change, AddNode) for change in self.changes)
 
-    def deferring(self, cause: DisruptionCause, reason: DeferralReason, message: str) -> DecisionBuilder:
-        """Record that a disruption is deferred, leaving the current instance unchanged."""
-        return self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
+    def waiting(self, reason: WaitReason, *on: Ref, until: float | None = None) -> DecisionBuilder:
+        """Have the job reconciled when one of these resources changes, and at the Unix time `until`.
+
+        A second wait in the same reconcile adds to the first. The job's own effects and instances always enqueue it.
+        """
+        known = self.status.wait or Wait(reason=reason)
+        deadline = next_after(self.now, (known.until, until))
+        wait = updated(known, on=tuple(dict.fromkeys((*known.on, *map(str, on)))), until=deadline)
+        retry_seconds = RETRY_SECONDS * max(1.0, self.view.waiting_jobs / LARGE_BACKLOG)
+        retry_at = self.now + retry_seconds if reason in CAPACITY_WAITS else None
+        return self.with_status(wait=wait).requeue_at(deadline, retry_at)
+
+    def holding(
+        self,
+        reason: WaitReason,
+        message: str,
+        *on: Ref,
+        until: float | None = None,
+        node: str | None = None,
+        stalled: tuple[str, str] | None = None,
+        cite: Event | None = None,
+    ) -> DecisionBuilder:
+        """Report that a wait keeps the job from starting. `node` is the node on which it holds capacity."""
+        ready = condition("Ready", False, READY_REASONS.get(reason, "Starting"), message)
+        return self.waiting(reason, *on, until=until).report(ready, placed_on=node, stalled=stalled, cite=cite)
+
+    def deferring(
+        self, cause: DisruptionCause, reason: DeferralReason, message: str, *on: Ref, until: float | None = None
+    ) -> DecisionBuilder:
+        """Record that a wait defers a disruption, leaving the current instance unchanged."""
+        pool = (Ref("pool", self.job.spec.pool),) if reason in CAPACITY_WAITS else ()
+        deferred = self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
+        return deferred.waiting(reason, *on, *pool, until=until)
 
     def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
         return self.with_status(blocker=Blocker(reason=reason, message=message))

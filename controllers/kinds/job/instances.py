@@ -13,7 +13,6 @@ from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
 REPORT_TIMEOUT_SECONDS = 60.0
 """How long to wait for an agent to report an instance that it has started, before treating the instance as missing."""
-RECHECK_SECONDS = 5.0
 
 
 class InstanceId(NamedTuple):
@@ -165,18 +164,10 @@ def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float)
     stop = view.effects.get(key.stop_key)
     if stop is not None and stop.final:
         return True
-    return now >= _report_due(start)
+    return now >= report_due(start)
 
 
-def next_start_check(start: EffectRecord, now: float) -> float | None:
-    """Return when to recheck a start whose instance has not been reported.
-
-    The first check is when the report becomes overdue, and later checks are RECHECK_SECONDS apart.
-    """
-    return None if start.state != "applied" else max(_report_due(start), now + RECHECK_SECONDS)
-
-
-def _report_due(start: EffectRecord) -> float:
+def report_due(start: EffectRecord) -> float:
     return (start.completed_at or start.created_at) + REPORT_TIMEOUT_SECONDS
 
 

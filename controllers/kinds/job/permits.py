@@ -13,9 +13,6 @@ from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
-RECHECK_SECONDS = 30.0
-"""Fallback polling interval for a waiting job, which is normally enqueued when a sibling changes."""
-
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
     """Acquire a disruption permit, or record what is blocking it. Return whether the instance may be disrupted."""
@@ -49,9 +46,9 @@ def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
     drain = builder.view.drains.get(builder.status.node or "")
     escalates_at = None if drain is None else disruption.drain_escalates_at(drain)
-    waiting = builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause))
-    waiting = waiting.requeue_at(builder.now + RECHECK_SECONDS)
-    return waiting.requeue_at(escalates_at) if escalates_at is not None and escalates_at > builder.now else waiting
+    on = {verdict.job.ref, builder.job.belongs_to, Ref("drain", builder.status.node or "")} - {builder.job.ref}
+    named = sorted(ref for ref in on if ref.name)
+    return builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause), *named, until=escalates_at)
 
 
 def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed) -> DecisionBuilder:

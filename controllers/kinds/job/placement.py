@@ -24,14 +24,14 @@ from rmctl.controllers.kinds.job.conversions import (
     reservation_of,
     with_placement,
 )
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.decision import LARGE_BACKLOG, DecisionBuilder
 from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.idle import decide_if_idle
 from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
-from rmctl.controllers.kinds.job.view import Sibling
+from rmctl.controllers.kinds.job.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.messages import missing_pool, starting_over
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
@@ -46,9 +46,9 @@ from rmctl.placement import (
     plan,
 )
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
-from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import QueueStatus
@@ -58,19 +58,13 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED
 from rmctl.resources.values import changed
 
-AGENT_POLL_SECONDS = 1.0
-"""How often a job checks for connected agents after a server start."""
-BROKEN_CHECK_SECONDS = 1.0
-RETRY_SECONDS = 30.0
-"""Retry interval for an unschedulable job that nothing else enqueues."""
-LARGE_BACKLOG = 1000
-"""Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
 AFTER_RESERVATION_SECONDS = 1.0
 """How long a job that has left a reservation waits, so that jobs already waiting for the capacity are placed first."""
 TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Placement filters that a rejected node may satisfy later, without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
-"""How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
+"""How long a backup leaves the capacity that it has found to its primary."""
+AWAITING_PRIMARY = "is waiting for the primary replica to be scheduled"
 NO_PROGRAM, OVER_LIMIT = "noProgram", "overProjectLimit"
 PLACEMENT_FAILURES = {
     NO_CAPACITY: "is unschedulable: no node in its pool fits",
@@ -103,49 +97,25 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
     `schedule` replaces the last step, for a job that is not placed on its own.
     """
     builder = with_last_exit(builder)
-    idle = decide_if_idle(builder)
-    if idle is not None:
-        return idle
-    breaking = find_breaking_job(builder)
-    if breaking is not None:
-        return _wait_for_bundle(builder, breaking)
-    older = blocking_instances(builder)
-    if older:
-        return wait_for_stop(builder, older)
+    for gate in GATES:
+        if (waiting := gate(builder)) is not None:
+            return waiting
     pool = builder.view.pool
-    if pool is None:
-        return _wait_for_pool(builder)
-    if builder.view.agents_expected:
-        return _wait_for_agents(builder)
-    if _left_reservation(builder):
-        return _let_waiting_jobs_go_first(builder)
-    if _primary_goes_first(builder):
-        return _wait_for_primary(builder)
-    if (wait := volumes.find_placement_wait(builder)) is not None:
-        ready = condition("Ready", False, "WaitingForVolume", f"is waiting for {wait.subject}")
-        return (
-            _pending(builder)
-            .blocked_by(ready.reason, wait.step)
-            .report(ready, next_reconcile=builder.now + RETRY_SECONDS)
-        )
-    if (waiting := _wait_for_data(builder)) is not None:
-        return waiting
-    if (waiting := reservation_wait.wait_for_reservation(builder)) is not None:
-        return waiting
+    assert pool is not None
     if schedule is not None:
         return schedule(_without_lost_data(builder), pool)
     if builder.job.is_held_back and not builder.ended_allocations:
         return join_backlog(builder)
     placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
-        return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(enqueue=primaries))
+        yielding = _pending(builder).with_status(planned_at=builder.now).adding(enqueue=primaries)
+        return yielding.holding("Primary", AWAITING_PRIMARY, *primaries, until=builder.now + AFTER_PRIMARY_SECONDS)
     return placed
 
 
 def join_backlog(builder: DecisionBuilder) -> DecisionBuilder:
     """Enter the backlog after waiting for something else, so that the next reconcile cannot overtake the jobs in it."""
-    ready = condition("Ready", False, "Starting", "is waiting for a node")
-    return _pending(builder).report(ready, next_reconcile=builder.now)
+    return _pending(builder).holding("Turn", "is waiting for a node").requeue_at(builder.now)
 
 
 def may_return(builder: DecisionBuilder, allocation: Allocation) -> bool:
@@ -179,6 +149,7 @@ def move_or_wait(
             name: getattr(pending, name)
             for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "queue", "node")
         },
+        wait=pending.wait,
         instance_id=allocation.instance,
         observed_generation=pending.observed_generation,
     )
@@ -186,42 +157,53 @@ def move_or_wait(
     return changed(unplaced, status=waiting.status, ledger_changes=builder.ledger_changes, events=events)
 
 
-def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder:
+def _wait_for_bundle(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Wait until the bundle sets `placingStopped`, or the essential job recovers."""
+    if (breaking := find_breaking_job(builder)) is None:
+        return None
     message = f"will not be scheduled: the failure of {display_name(breaking)} broke {builder.job.belongs_to}"
-    ready = condition("Ready", False, "Broken", message)
-    return _pending(builder).report(ready, next_reconcile=builder.now + BROKEN_CHECK_SECONDS)
+    return _pending(builder).holding("BundleBroken", message, breaking.ref)
 
 
-def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder:
-    problem = missing_pool(builder.job.spec.pool, "bundle")
-    return _pending(builder).report(
-        _no_fit(problem), unschedulable=("NoPool", problem), next_reconcile=builder.now + RETRY_SECONDS
+def _wait_for_older_instance(builder: DecisionBuilder) -> DecisionBuilder | None:
+    older = blocking_instances(builder)
+    return wait_for_stop(builder, older) if older else None
+
+
+def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder | None:
+    view, pool = builder.view, Ref("pool", builder.job.spec.pool)
+    if view.pool is None:
+        problem = missing_pool(pool.name, "bundle")
+        return _pending(builder).waiting("Pool", pool).report(_no_fit(problem), unschedulable=("NoPool", problem))
+    if not view.agents_expected:
+        return None
+    waiting = _pending(builder).with_status(queue=builder.job.status.queue)  # a nomination survives the restart
+    message = "is waiting for agents to connect after a server start"
+    return waiting.holding("Agents", message, pool, until=view.server_started_at + RECONNECT_SECONDS)
+
+
+def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder | None:
+    if not any(allocation.must_vacate(builder.now) for allocation in builder.ended_allocations):
+        return None
+    message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
+    return _pending(builder).holding("Turn", message, until=builder.now + AFTER_RESERVATION_SECONDS)
+
+
+def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """A backup that has to be placed away from its primary waits for the primary's first placement attempt."""
+    untried = [primary.ref for primary in _primaries_to_avoid(builder) if primary.untried]
+    return (
+        _pending(builder).holding("Primary", AWAITING_PRIMARY, untried[0])
+        if untried and not builder.status.plans
+        else None
     )
 
 
-def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
-    ready = condition("Ready", False, "Starting", "is waiting for agents to connect after a server start")
-    waiting = _pending(builder).with_status(queue=builder.job.status.queue)  # a nomination survives the restart
-    return waiting.report(ready, next_reconcile=builder.now + AGENT_POLL_SECONDS)
-
-
-def _left_reservation(builder: DecisionBuilder) -> bool:
-    return any(allocation.must_vacate(builder.now) for allocation in builder.ended_allocations)
-
-
-def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
-    message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
-    ready = condition("Ready", False, "Starting", message)
-    return _pending(builder).report(ready, next_reconcile=builder.now + AFTER_RESERVATION_SECONDS)
-
-
-def _primary_goes_first(builder: DecisionBuilder) -> bool:
-    """Return True if this backup must wait for its primary's first placement attempt before making its own.
-
-    This applies only to a backup that has to be placed away from its primary.
-    """
-    return not builder.status.plans and any(primary.untried for primary in _primaries_to_avoid(builder))
+def _wait_for_volume(builder: DecisionBuilder) -> DecisionBuilder | None:
+    if (wait := volumes.find_placement_wait(builder)) is None:
+        return None
+    blocked = _pending(builder).blocked_by("WaitingForVolume", wait.step)
+    return blocked.holding("Volume", f"is waiting for {wait.subject}", *volumes.list_awaited(builder))
 
 
 def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
@@ -230,9 +212,8 @@ def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
     A backup yields only once. If it were placed first, the primary could be scheduled next to it, because placement
     keeps a backup away from its primary but not the reverse.
     """
-    primaries = _primaries_to_avoid(builder)
-    ready = conditions.find(builder.status.conditions, "Ready") if primaries else None
-    if ready is not None and ready.reason == "Starting" and builder.status.planned_at is not None:
+    primaries, before = _primaries_to_avoid(builder), builder.job.status.wait
+    if before is not None and before.reason == "Primary" and builder.status.planned_at is not None:
         return ()
     return tuple(job.ref for job in primaries if job.is_pending and job.planned_at not in (None, builder.now))
 
@@ -245,11 +226,6 @@ def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
     if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
         return []
     return [sibling for sibling in builder.view.siblings if sibling.job.spec.role == "primary"]
-
-
-def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
-    ready = condition("Ready", False, "Starting", "is waiting for the primary replica to be scheduled")
-    return _pending(builder).report(ready, next_reconcile=builder.now + AFTER_PRIMARY_SECONDS)
 
 
 def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
@@ -325,8 +301,8 @@ def queued(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
     """Report that the job is waiting its turn. The backlog enqueues it when that comes."""
     waiting = _pending(builder).adding(enqueue=_jobs_to_enqueue(builder, only_untried=True))
     if _was_refused(builder):
-        return queueing.report(waiting.with_status(**NO_EXCLUSION), status, builder.now + RESTART_BACKOFF_SECONDS[0])
-    return queueing.report(waiting, status, _next_plan_at(builder))
+        waiting = waiting.with_status(**NO_EXCLUSION)
+    return queueing.report(waiting.waiting("Capacity", until=_next_plan_at(builder)), status)
 
 
 def _was_refused(builder: DecisionBuilder) -> bool:
@@ -353,17 +329,30 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
     If the node was abandoned instead, a job that shares its replica's data waits for the bundle to unbind the replica.
     """
     spec = builder.job.spec
-    node, retry_at = spec.data_node or builder.status.data_node, builder.now + RETRY_SECONDS
+    node = spec.data_node or builder.status.data_node
     if node is not None and node not in builder.view.nodes:
         target = builder.job.belongs_to if spec.data_node else builder.job.ref
         remedy = f"run {quoted('restart', Name(target))} to start it without that data"
         message = f"its data was on {node}, which no longer exists; {remedy}"
-        ready = condition("Ready", False, "DataLost", message)
-        return _pending(builder).report(ready, stalled=("DataLost", message), next_reconcile=retry_at)
+        return _pending(builder).holding("DataLost", message, Ref("node", node), stalled=("DataLost", message))
     if spec.data_node is None or not builder.view.node(spec.data_node).abandoned:
         return None
     message = f"is waiting for its replica to leave {node}, which was abandoned, and will then start without that data"
-    return _pending(builder).report(condition("Ready", False, "DataLost", message), next_reconcile=retry_at)
+    return _pending(builder).holding("DataLost", message, Ref("node", spec.data_node))
+
+
+GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
+    decide_if_idle,
+    _wait_for_bundle,
+    _wait_for_older_instance,
+    _wait_for_pool,
+    _let_waiting_jobs_go_first,
+    _wait_for_primary,
+    _wait_for_volume,
+    _wait_for_data,
+    reservation_wait.wait_for_reservation,
+)
+"""What may keep a job from being scheduled, in order. Each returns None if it does not apply."""
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
@@ -461,31 +450,24 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
         waiting = waiting.blocked_by("NoFit", rejection)
     elif needs_node:
         waiting = waiting.blocked_by("NoNodes", problem)
-    return waiting.report(
+    return waiting.waiting("Capacity", until=_next_plan_at(builder)).report(
         condition("Ready", False, cause, f"cannot start: {start_problem}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, start_problem) if stuck else None,
-        next_reconcile=builder.now + RESTART_BACKOFF_SECONDS[0] if avoided_once else _next_plan_at(builder),
         needs_capacity=True,
         cite=event,
     )
 
 
-def _next_plan_at(builder: DecisionBuilder) -> float:
-    """Return when to retry placement.
+def _next_plan_at(builder: DecisionBuilder) -> float | None:
+    """Return when a node that rejected the start, or a skipped tier, may be tried again.
 
-    No event enqueues the job when a skipped tier becomes available again, so the retry is scheduled for that time. A
-    large backlog already retries often enough.
+    A large backlog already retries often enough.
     """
-    view = builder.view
-    times = [builder.now + retry_seconds(view.waiting_jobs)]
-    if view.waiting_jobs <= LARGE_BACKLOG:
-        times += [entry.until for entry in view.supply.launch_backoffs if entry.code == SKIPPED]
-    return min(times)
-
-
-def retry_seconds(waiting_jobs: int) -> float:
-    return RETRY_SECONDS * max(1.0, waiting_jobs / LARGE_BACKLOG)
+    if _was_refused(builder):
+        return builder.now + RESTART_BACKOFF_SECONDS[0]
+    backoffs = builder.view.supply.launch_backoffs if builder.view.waiting_jobs <= LARGE_BACKLOG else ()
+    return earliest(entry.until for entry in backoffs if entry.code == SKIPPED)
 
 
 def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:

@@ -66,7 +66,7 @@ def limit_problem(builder: DecisionBuilder, request: Request, fleet: FleetView, 
     return "" if resource is None else describe_limit(turn.project, resource, turn.limits[resource])
 
 
-def report(builder: DecisionBuilder, status: QueueStatus, next_reconcile: float) -> DecisionBuilder:
+def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
     """Report that the pending job is queued. A retry that finds nothing new writes nothing."""
     turn = builder.view.turn
     assert turn is not None
@@ -75,4 +75,4 @@ def report(builder: DecisionBuilder, status: QueueStatus, next_reconcile: float)
         builder = builder.with_status(plans=builder.status.plans + 1, planned_at=builder.now).adding(events=(event,))
     ready = condition("Ready", False, QUEUED, f"is queued: {describe_queued(status, turn.project, turn.limits)}")
     queued = builder.with_status(queue=status, next_start_at=None)
-    return queued.report(ready, next_reconcile=next_reconcile, needs_capacity=True)
+    return queued.report(ready, needs_capacity=True)

@@ -6,12 +6,11 @@ job, and covers only dependencies that can still become ready: the job was runni
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, shared_node
+from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.exits import NODE_CAUSES
-from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobStatus
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
 
@@ -27,7 +26,7 @@ def find_awaited(builder: DecisionBuilder, node: str) -> Job | None:
     unready = [
         job
         for job, ready_on in builder.view.replica_dependencies
-        if _may_get_ready(job) and (ready_on != node or _may_be_going_down(builder, job))
+        if _may_get_ready(job) and (ready_on != node or _exit_due(builder, job) is not None)
     ]
     if not unready or instances.parse_id(builder.wanted).begin_key in builder.view.effects:
         return None
@@ -42,13 +41,14 @@ def _may_get_ready(job: Job) -> bool:
     return not is_stopped and job.status.phase not in ("completed", "dropped")
 
 
-def _may_be_going_down(builder: DecisionBuilder, dependency: Job) -> bool:
-    """Return True if the event that ended this job may have hit the dependency too. Exits are reported one by one."""
+def _exit_due(builder: DecisionBuilder, dependency: Job) -> float | None:
+    """If the event that ended this job may have hit the dependency too, return when that exit will be known."""
     last, status = builder.status.last_exit, dependency.status
     if last is None or last.cause not in NODE_WIDE_CAUSES or last.node != status.node:
-        return False
-    is_recent = abs(builder.now - last.at) < dependency.spec.stop_grace_seconds + EXIT_REPORT_SECONDS
-    return is_recent and status.started_at is not None and status.started_at < last.at
+        return None
+    seconds = dependency.spec.stop_grace_seconds + EXIT_REPORT_SECONDS
+    is_older = status.started_at is not None and status.started_at < last.at
+    return last.at + seconds if is_older and last.at - seconds < builder.now < last.at + seconds else None
 
 
 def _was_displaced(status: JobStatus, node: str) -> bool:
@@ -65,6 +65,9 @@ def describe(awaited: Job) -> str:
 
 def wait(builder: DecisionBuilder, node: str, awaited: Job, *, cite: Event | None = None) -> DecisionBuilder:
     """Hold back the start on `node`. The job publishes its address, since the dependency may need it to start."""
-    ready = condition("Ready", False, "WaitingForJob", f"is assigned to {node} and {describe(awaited)}")
-    placed = builder.with_status(address=builder.view.node(node).address or None)
-    return placed.report(ready, placed_on=node, next_reconcile=builder.now + shared_node.RECHECK_SECONDS, cite=cite)
+    placed = wait_on(builder.with_status(address=builder.view.node(node).address or None), node, awaited)
+    return placed.holding("WaitingForJob", f"is assigned to {node} and {describe(awaited)}", node=node, cite=cite)
+
+
+def wait_on(builder: DecisionBuilder, node: str, awaited: Job) -> DecisionBuilder:
+    return builder.waiting("WaitingForJob", awaited.ref, Ref("node", node), until=_exit_due(builder, awaited))

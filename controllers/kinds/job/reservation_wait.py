@@ -6,18 +6,10 @@ from collections.abc import Iterable
 
 from rmctl.controllers.kinds.job import ranks
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.placement_requests import asks_of
-from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
+from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
-from rmctl.resources.labels import BUNDLE_LABEL
-from rmctl.resources.names import JobKey, Ref
-from rmctl.store import resources
-from rmctl.store.db.transaction import Tx
-
-RECHECK_SECONDS = 30.0
-"""Nothing enqueues the job if the reservation's spec is changed so that it no longer applies."""
+from rmctl.resources.names import JobKey
 
 
 def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
@@ -35,10 +27,10 @@ def wait_for_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     reservation = find_awaited(builder.view.unbooked, job.spec, now)
     if reservation is None:
         return None
-    ready = condition("Ready", False, "WaitingForReservation", f"is waiting for {reservation.ref} to be booked")
-    waiting = builder.without_instance().with_status(phase="pending").blocked_by(ready.reason, str(reservation.ref))
+    waiting = builder.without_instance().with_status(phase="pending")
+    waiting = waiting.blocked_by("WaitingForReservation", str(reservation.ref))
     waiting = waiting.adding(enqueue=(reservation.ref,) if reservation.status.priority != job.spec.priority else ())
-    return waiting.report(ready, next_reconcile=now + RECHECK_SECONDS)
+    return waiting.holding("Reservation", f"is waiting for {reservation.ref} to be booked", reservation.ref)
 
 
 def is_restarting(spec: JobSpec, status: JobStatus) -> bool:
@@ -69,14 +61,3 @@ def _is_useful(reservation: ReservationSpec, job: JobSpec) -> bool:
         or (amounts.cores and needs.required_cores)
         or (reservation.devices and asks_of(job))
     )
-
-
-def _waiting_jobs(tx: Tx, reservation: Reservation) -> list[Ref]:
-    bundle = reservation.holder_bundle
-    jobs = resources.labelled(tx, "job", BUNDLE_LABEL, bundle, reservation.project) if bundle else ()
-    return [job.ref for job in jobs if isinstance(job, Job) and job.blocker_for("WaitingForReservation")]
-
-
-WATCH = Watches(
-    Reservation, _waiting_jobs, on=("status", "removal"), when=lambda old, new: old.is_unbooked != new.is_unbooked
-)

@@ -19,9 +19,15 @@ from rmctl.controllers.kinds.job import (
 )
 from rmctl.controllers.kinds.job.conversions import unpinned_reason
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
+from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.moves import colocation, paused_output
-from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
+from rmctl.controllers.kinds.job.stopping import (
+    await_report,
+    blocking_instances,
+    describe_silence,
+    silent_condition,
+    wait_for_stop,
+)
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
@@ -33,6 +39,8 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
+MISPLACED_SECONDS = 1.0
+"""How long a job that has given up the wrong node lets the rest of its replica settle."""
 UNKNOWN_OUTCOME_TIMEOUT_SECONDS = 60.0
 """How long a start's outcome may remain unknown on a responsive node before operator action is required."""
 
@@ -95,7 +103,7 @@ def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
         return _release(builder, allocation, cause, builder.now)
     if misplacement := volumes.describe_misplacement(builder, node) or shared_node.describe_misplacement(builder, node):
-        return _release(builder, allocation, misplacement, builder.now + shared_node.RECHECK_SECONDS)
+        return _release(builder, allocation, misplacement, builder.now + MISPLACED_SECONDS)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
@@ -132,7 +140,7 @@ def issue_start(
     if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
     if ranks.is_member(builder) and (missing := ranks.describe_missing_addresses(builder)):
-        return builder.report(_starting(f"is assigned to {node} and {missing}"), placed_on=node, cite=cite)
+        return builder.holding("Address", f"is assigned to {node} and {missing}", node=node, cite=cite)
     if awaited_volume := volumes.describe_start_wait(builder, node):
         return _wait_for_volume(builder, node, awaited_volume, cite)
     instance = instances.parse_id(builder.wanted)
@@ -157,7 +165,8 @@ def issue_start(
 def _wait_for_volume(builder: DecisionBuilder, node: str, subject: str, cite: Event | None) -> DecisionBuilder:
     """A new volume is created only on a node that is connected, so a new instance has to boot first."""
     ready = _booting(builder, node) or _starting(f"is assigned to {node} and is waiting for {subject}")
-    return builder.report(ready, placed_on=node, cite=cite, next_reconcile=builder.now if builder.reserved else None)
+    waiting = builder.waiting("Volume", *volumes.list_awaited(builder))
+    return waiting.report(ready, placed_on=node, cite=cite, next_reconcile=builder.now if builder.reserved else None)
 
 
 def _booting(builder: DecisionBuilder, node: str) -> Condition | None:
@@ -174,11 +183,8 @@ def _wait_for_start(builder: DecisionBuilder, allocation: Allocation, start: Eff
     if delay and start.error:
         builder = builder.blocked_by("StartFailed" if start.code else "StartDelayed", start.error)
     ready = silent_condition(builder, allocation.instance, allocation.node, "is starting on")
-    return builder.with_status(phase="starting").report(
-        ready or _starting(f"is starting on {allocation.node}{delay}"),
-        placed_on=allocation.node,
-        next_reconcile=next_start_check(start, builder.now),
-    )
+    starting = await_report(builder, start).with_status(phase="starting")
+    return starting.report(ready or _starting(f"is starting on {allocation.node}{delay}"), placed_on=allocation.node)
 
 
 def _wait_for_outcome(builder: DecisionBuilder, allocation: Allocation, start: EffectRecord) -> DecisionBuilder:

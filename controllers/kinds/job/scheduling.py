@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from rmctl.placement import Claim, FleetView
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.names import Ref
 from rmctl.resources.values import changed
 from rmctl.resources.version import VERSION
 
@@ -51,11 +53,23 @@ def attempt(
     asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
     held = [] if is_move else queueing.held_claims(builder)
     with fleet.with_claims(held):
-        result = schedule(asks, fleet, provisioner, seed=builder.facts.seed, ranked=MAX_RANKED_IN_SUMMARY)
+        result = schedule(
+            asks,
+            fleet,
+            provisioner,
+            seed=seed_of(builder.job.ref, builder.status.attempt),
+            ranked=MAX_RANKED_IN_SUMMARY,
+        )
     requests = [ask.request for ask in asks]
     verdict = None if is_move else queueing.check(builder, requests, fleet, policy, result.placed)
     if verdict is None and held and isinstance(result, NoFit):
-        unheld = schedule(asks, fleet, provisioner, seed=builder.facts.seed, ranked=MAX_RANKED_IN_SUMMARY)
+        unheld = schedule(
+            asks,
+            fleet,
+            provisioner,
+            seed=seed_of(builder.job.ref, builder.status.attempt),
+            ranked=MAX_RANKED_IN_SUMMARY,
+        )
         if isinstance(unheld, NoFit):  # it never fits, so do not blame capacity that is held for others
             result, held = unheld, []
     first, *members = map(_member_inputs, candidates, asks)
@@ -72,6 +86,11 @@ def attempt(
             other.builder.job.name: inputs for other, inputs in zip(candidates[1:], members, strict=True)
         }
     return Attempt(result, asks, {**payload, "replay": replay}, verdict)
+
+
+def seed_of(job: Ref, attempt: int) -> int:
+    """Return the seed that picks among a ranking's `topN` nodes. A plan can predict it, unlike a random one."""
+    return zlib.crc32(f"{job.project}/{job.name} {attempt}".encode())
 
 
 def _ask(candidate: Candidate, fleet: FleetView, excluded: Mapping[str, str], *, is_move: bool) -> Ask:
@@ -101,7 +120,12 @@ def _fleet_inputs(builder: DecisionBuilder, provisioner: Provisioner, held: Sequ
         "closedTiers": provisioner.closed,
         "ahead": [{**claim._asdict(), "amounts": list(claim.amounts)} for claim in held],
     }
-    required = {"version": VERSION, "seed": builder.facts.seed, "now": builder.now, **builder.facts.seen}
+    required = {
+        "version": VERSION,
+        "seed": seed_of(builder.job.ref, builder.status.attempt),
+        "now": builder.now,
+        **builder.facts.seen,
+    }
     return {**required, **_nonempty(optional), **current_catalogs.replay_inputs(view.supply.catalogs)}
 
 

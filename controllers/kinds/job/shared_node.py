@@ -14,14 +14,10 @@ from rmctl.controllers.kinds.job.instances import start_of
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads.disruption import co_located
 from rmctl.controllers.workloads.move_phases import is_committed
-from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE, Allocation
 from rmctl.resources.records.event import Event
-
-RECHECK_SECONDS = 1.0
-"""How often a job checks whether the rest of its replica has left another node."""
 
 
 class Straggler(NamedTuple):
@@ -29,6 +25,10 @@ class Straggler(NamedTuple):
 
     job: Job
     node: str
+
+    @property
+    def refs(self) -> tuple[Ref, Ref]:
+        return self.job.ref, Ref("node", self.node)
 
     def describe(self) -> str:
         return f"is waiting for {job_display_name(self.job.name)} to stop on {self.node}"
@@ -77,13 +77,15 @@ def _replica_peers(builder: DecisionBuilder) -> list[Job]:
 
 
 def stale_allocations(builder: DecisionBuilder) -> list[str]:
-    """Return the other jobs' allocations that must not attract this job, because those jobs will follow the replica.
+    """Return the other jobs' allocations that must not attract this job, because those jobs will follow it.
 
     These are the allocations on a lost node, and those of instances that predate the shared network or volume.
     """
-    fleet, nodes = builder.view.fleet, builder.view.nodes
-    placed = [(job, name) for job in _replica_peers(builder) for name in fleet.nodes_of(owner_of(job.ref))]
-    home = {name for job, name in placed if job.status.shares_replica} | ({data_node(builder)} - {None})
+    fleet, nodes, spec = builder.view.fleet, builder.view.nodes, builder.job.spec
+    group = co_located(builder.job, builder.view.sibling_jobs) if spec.co_locate_with else []
+    placed = [(job, name) for job in group for name in fleet.nodes_of(owner_of(job.ref))]
+    shared = {name for job, name in placed if spec.shares_replica and job.status.shares_replica}
+    home = shared | ({data_node(builder)} - {None})
     lost = {name for name, node in nodes.items() if node.lost}
     stale = [
         (owner_of(job.ref), fleet.node(name))
@@ -120,9 +122,9 @@ def wait_for_straggler(
     builder: DecisionBuilder, node: str, straggler: Straggler, *, cite: Event | None = None
 ) -> DecisionBuilder:
     """Hold back the start on `node`, and enqueue the other job so that it stops or follows."""
-    ready = condition("Ready", False, "Starting", f"is assigned to {node} and {straggler.describe()}")
+    message = f"is assigned to {node} and {straggler.describe()}"
     waiting = builder.adding(enqueue=(straggler.job.ref,) if _must_follow(builder, straggler) else ())
-    return waiting.report(ready, placed_on=node, next_reconcile=builder.now + RECHECK_SECONDS, cite=cite)
+    return waiting.holding("Straggler", message, *straggler.refs, Ref("node", node), node=node, cite=cite)
 
 
 def describe_misplacement(builder: DecisionBuilder, node: str) -> str:

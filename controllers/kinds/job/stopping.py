@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.node_loss import fenced
 from rmctl.controllers.kinds.job import effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
     NodeLost,
@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.job.instances import (
     StartSent,
     is_lost_with_node,
     may_be_alive,
-    next_start_check,
+    report_due,
     start_of,
     unconfirmed_starts,
 )
@@ -32,17 +32,10 @@ from rmctl.resources.instants import next_after, utc_time
 from rmctl.resources.kinds.job import DisruptionCause
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
-DISCONNECTED_CHECK_SECONDS = 30.0
-"""How often a job rechecks an instance that has no allocation and is on a disconnected node.
-
-The job has to poll, because no event enqueues it in that case.
-"""
-EVICTION_CHECK_SECONDS = 1.0
-"""How often an evicted job checks whether its node has disconnected or its grace period has expired."""
 UNFENCED = "it was started before onDisconnect was set to stop, so its node will not stop it"
 
 
@@ -147,7 +140,7 @@ def defer_for_older_instance(builder: DecisionBuilder, cause: DisruptionCause) -
         f"no new instance can start until {node} returns. "
         f"If that machine is down for good, run {quoted('node lost', Name(Ref('node', node)))}"
     )
-    return builder.deferring(cause, "WaitingForNode", message).requeue_at(builder.now + instances.RECHECK_SECONDS)
+    return builder.deferring(cause, "WaitingForNode", message, Ref("node", node))
 
 
 def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
@@ -159,7 +152,7 @@ def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Dec
     else:
         restart_note = " and will then restart" if builder.job.spec.active else ""
         ready = condition("Ready", False, "Stopping", f"is stopping on {node}{restart_note}")
-    return builder.report(ready, placed_on=node, next_reconcile=_next_check(builder, live))
+    return _await_exits(builder, live).report(ready, placed_on=node)
 
 
 def delete(builder: DecisionBuilder) -> DecisionBuilder:
@@ -180,9 +173,8 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
         progress += _silent_node(builder, live[0])
         builder = builder.blocked_by("Deleting", progress)
     ready = condition("Ready", False, "Deleting", deletion.progress(progress))
-    return builder.with_status(phase="stopping", node=node, next_start_at=None).report(
-        ready, placed_on=holders[0].node if holders else None, next_reconcile=_next_check(builder, live)
-    )
+    stopping = _await_exits(builder, live).with_status(phase="stopping", node=node, next_start_at=None)
+    return stopping.report(ready, placed_on=holders[0].node if holders else None)
 
 
 def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
@@ -234,21 +226,25 @@ def _is_lost_with_node(builder: DecisionBuilder, row: Instance) -> bool:
     return is_lost_with_node(view.node(row.node), builder.job.spec, start_of(view, row.id))
 
 
-def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float | None:
-    """Return the Unix time at which to retry a rejected stop, or to treat an unreported start as missing."""
+def await_report(builder: DecisionBuilder, start: EffectRecord) -> DecisionBuilder:
+    """Wait for the report of a started instance. If it is overdue, the instance is missing once its node is back."""
+    if start.state != "applied":
+        return builder
+    due = report_due(start)
+    return builder.requeue_at(due) if builder.now < due else builder.waiting("Instance", Ref("node", start.target))
+
+
+def _await_exits(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
+    """Wait for what the agents do not report: a node's return, the time to kill, or to retry a rejected stop."""
     view = builder.view
-    due: list[float | None] = []
-    released = {change.allocation_id for change in builder.ledger_changes if isinstance(change, Release)}
-    allocated = {allocation.instance for allocation in view.allocations if allocation.id not in released}
     for instance, node in live:
-        state = builder.states.get(instance)
-        if instance not in allocated and not view.node(node).connected:
-            due.append(builder.now + DISCONNECTED_CHECK_SECONDS)
-        if node in view.evicting:
-            due.append(builder.now + EVICTION_CHECK_SECONDS)
-        if isinstance(state, StartSent):
-            due.append(next_start_check(state.record, builder.now))
+        if node in view.evicting or not view.node(node).connected or instance not in builder.states:
+            kill_at = view.evicting[node] + KILL_GRACE_SECONDS if node in view.evicting else None
+            builder = builder.waiting("Instance", Ref("node", node), until=kill_at)
+        if isinstance(state := builder.states.get(instance), StartSent):
+            builder = await_report(builder, state.record)
         stop_key = instances.parse_id(instance).stop_key
         refused = (r for r in view.effects.values() if r.key.startswith(stop_key) and r.state == "rejected")
-        due += [(record.completed_at or record.created_at) + RESTART_BACKOFF_SECONDS[0] for record in refused]
-    return next_after(builder.now, due)
+        retries = ((record.completed_at or record.created_at) + RESTART_BACKOFF_SECONDS[0] for record in refused)
+        builder = builder.requeue_at(next_after(builder.now, retries))
+    return builder

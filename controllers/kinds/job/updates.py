@@ -16,6 +16,7 @@ from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION, with_new_run, without_failures
+from rmctl.controllers.kinds.job.scheduling import seed_of
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.controllers.workloads.disruption import Request, Urgency, Wait, co_located
@@ -28,6 +29,7 @@ from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause,
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import short_reference
@@ -43,8 +45,6 @@ STALLED_REASONS: tuple[DeferralReason, ...] = (
 )
 """Deferral reasons that need operator action."""
 FIRST_VERSION_WITH_CHECK = "0.3.0"
-RETRY_SECONDS = 30.0
-SECRET_RETRY_SECONDS = 5.0
 READY_REASON: dict[DeferralReason, str] = {"Pulling": "Starting", "Moving": "Stopping"}
 REPLACEMENT_GOALS: dict[Strategy, str] = {
     "stopThenStart": "be prepared",
@@ -71,8 +71,8 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         return _await_replacement(builder, request.cause)
     if _has_instance_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
-            waiting = builder.deferring(request.cause, "NoSecret", problem)
-            return waiting.requeue_at(builder.now + SECRET_RETRY_SECONDS)
+            secrets = (Ref("secret", key.secret, job.project) for _, key in spec.secret_keys())
+            return builder.deferring(request.cause, "NoSecret", problem, *secrets)
         if (replacing := _replace_by_move(builder, request)) is not None:
             return replacing
         if (blocked := stopping.defer_for_older_instance(builder, request.cause)) is not None:
@@ -193,7 +193,8 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     if pulled is None and pulling is not None:
         if pulling.error:
             builder = builder.blocked_by("StartFailed" if pulling.code else "StartDelayed", pulling.error)
-        return builder.deferring(cause, "Pulling", pulling.error or _describe_pull(builder.job.spec)), None
+        progress = pulling.error or _describe_pull(builder.job.spec)
+        return builder.deferring(cause, "Pulling", progress, Ref("node", pulling.target)), None
     refusals = _refusals(pulls, image, builder.now)
     node, problem = _find_node(builder, pulled, [*refusals, *lacking], may_launch=not (refusals or lacking))
     if problem and lacking:
@@ -243,7 +244,8 @@ def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str)
     record = builder.view.effects.get(check.key)
     if record is not None and record.final:
         return builder
-    checking = builder.deferring(cause, "Pulling", (record and record.error) or f"looking for its program on {node}")
+    progress = (record and record.error) or f"looking for its program on {node}"
+    checking = builder.deferring(cause, "Pulling", progress, Ref("node", node))
     return checking.adding(effects=(check,) if record is None else ())
 
 
@@ -259,7 +261,7 @@ def _ensure_image(
     if has_pulled or (not has_blobs and not always_pulls and short_reference(spec.image or "") in node_view.images):
         return builder, node
     pull_effect = pull(builder.job, node_view.name)
-    pulling_now = builder.deferring(cause, "Pulling", _describe_pull(spec))
+    pulling_now = builder.deferring(cause, "Pulling", _describe_pull(spec), Ref("node", node_view.name))
     return pulling_now.adding(effects=() if pull_effect.key in builder.view.effects else (pull_effect,)), None
 
 
@@ -296,7 +298,12 @@ def _find_node(
     leaving = [*_allocations_being_replaced(builder), *followers]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
-        result = schedule([Ask(request, job.uid, preferred or allocation.node)], fleet, provisioner, seed=facts.seed)
+        result = schedule(
+            [Ask(request, job.uid, preferred or allocation.node)],
+            fleet,
+            provisioner,
+            seed=seed_of(builder.job.ref, builder.status.attempt),
+        )
         if over_limit := queueing.limit_problem(builder, request, fleet, result.placed):
             return None, over_limit
         if isinstance(result, NoFit):
@@ -383,7 +390,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
     if deferred.reason in STALLED_REASONS and all(existing.type != "Stalled" for existing in conditions):
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
-    return builder.with_status(conditions=conditions, kept=is_serving).requeue_at(builder.now + RETRY_SECONDS)
+    return builder.with_status(conditions=conditions, kept=is_serving)
 
 
 def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:

@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, start_of
 from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.workloads.disruption import co_located
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
@@ -46,7 +47,7 @@ def _list(builder: DecisionBuilder) -> Iterator[Mounted]:
 def track(builder: DecisionBuilder) -> DecisionBuilder:
     """Create the job's missing volumes, and pin it to the node that holds their data."""
     job, before = builder.job, builder.status.volumes
-    if not (builder.view.volumes or before):
+    if not (builder.view.volumes or before or builder.status.resuming):
         return builder
     names = {*builder.view.volumes, *(name for name in before if name.startswith(f"{job.name}."))}
     dropped = [Ref("volume", name, job.project) for name in before if name not in names]
@@ -127,6 +128,16 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
     home = next(iter(homes), None) or (moved and moved.node)
     bound = spec.data_node if spec.bundle_volumes or not _homes(builder) else None
     return Wait(f"its replica to follow its data to {home}") if home and bound not in (None, home) else None
+
+
+def list_awaited(builder: DecisionBuilder) -> Iterator[Ref]:
+    """Yield everything that a wait for a volume depends on."""
+    view, job = builder.view, builder.job
+    yield from (ref for _, ref, _ in _list(builder))
+    yield from (volume.ref for volume in view.neighbor_volumes)
+    yield from (other.ref for other in co_located(job, view.sibling_jobs))
+    yield from filter(None, [view.volume_rival])
+    yield from (Ref("node", name) for name in view.nodes)
 
 
 def _wait_for(volume: Volume) -> Wait:

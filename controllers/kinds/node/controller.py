@@ -115,7 +115,15 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
         liveness = Liveness(builder.launch.phase, next_check=builder.launch.next_check)
     else:
         started = view.server_started_at
-        liveness = phases.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
+        liveness = phases.assess_liveness(
+            node,
+            view.facts,
+            view.pool_spec,
+            view.silence,
+            started=started,
+            now=now,
+            cohort=view.cohort,
+        )
         ending = shutdown.assess(node, view, liveness)
         liveness = phases.abandon(node, liveness, now, terminated=ending.is_over, occupied=bool(view.allocations))
         builder = changed(builder, shutdown=ending).with_status(reclaimed=ending.reclaimed)
@@ -312,7 +320,8 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(builder)
     refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
     if concerns_jobs:
-        refs += recovery_order(view.allocations, view.priorities)
+        refs += (peer.ref for peer in view.cohort if status.phase == "lost" and peer.status.phase == "silent")
+        refs += recovery_order(view.stranded or view.allocations, view.priorities)
     refs += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
     refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:

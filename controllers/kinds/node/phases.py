@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -29,6 +30,8 @@ NEAR_TIMEOUT_SECONDS = 1.0
 """A node this close to its heartbeat timeout schedules its own check, in case the system clock changes first."""
 DETECTION_SLACK_SECONDS = 2.0
 """A timeout detected within this margin is backdated to its expiry. Otherwise the detection time is used."""
+ROUNDING_SECONDS = 0.01
+"""Stored times are rounded, and the nodes of a cohort must all arrive at the same deadline."""
 INTERRUPTED = "Interrupted"
 INTERRUPTIONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
 MISMATCHES: dict[DatabaseMismatch, str] = {
@@ -57,14 +60,22 @@ class Liveness:
 
 
 def assess_liveness(
-    node: Node, facts: NodeFacts | None, pool: PoolSpec | None, silence: Silence, *, started: float, now: float
+    node: Node,
+    facts: NodeFacts | None,
+    pool: PoolSpec | None,
+    silence: Silence,
+    *,
+    started: float,
+    now: float,
+    cohort: Sequence[Node] = (),
 ) -> Liveness:
     """Determine whether the node is running, silent or lost. `silence` counts the other nodes in its pool.
 
     Both timeouts run from the last heartbeat, or from the server's start if that is later. A silent node stays silent
     until its next heartbeat, even across a server restart. It stays silent for the full interval between the two
     timeouts, even if the clock jumps. If the pool's timeouts were lowered, the values last sent to the node still
-    apply, because its agent uses them to stop jobs.
+    apply, because its agent uses them to stop jobs. Nodes that failed together are declared lost together, so that
+    their jobs recover in one order, whichever node happened to send the last heartbeat.
     """
     if facts is None:
         return Liveness("prospective" if node.spec.provider != "agent" else "booting")
@@ -85,7 +96,8 @@ def assess_liveness(
         return Liveness("lost", since, previous.lost_at, abandoned=previous.given_up or _is_abandoned(node, facts))
     abandoned = _is_abandoned(node, facts)
     lost_after = max(timeouts.lost_seconds, facts.lost_seconds)
-    due = max(last + lost_after, since + lost_after - silent_after)
+    latest = max((max(since, peer.status.silent_since or 0.0) + ROUNDING_SECONDS for peer in cohort), default=since)
+    due = max(last + lost_after, latest + lost_after - silent_after)
     if now < due and not abandoned:
         return Liveness("silent", since, next_check=due, lost_after=lost_after)
     affected = Silence(silence.nodes, (*silence.names, node.name))

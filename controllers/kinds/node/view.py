@@ -26,6 +26,7 @@ from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
 from rmctl.resources.records.machine import are_planned
 from rmctl.store.capacity.volumes import NodeData
 
+COHORT_SLACK_SECONDS = 1.0
 NO_SILENCE = Silence(1, ())
 
 
@@ -68,6 +69,10 @@ class NodeView:
     """The names in `services` for which a job exists."""
     data: Sequence[NodeData] = ()
     """The data that keeps the instance from being terminated: any when it is idle, and persistent data always."""
+    cohort: Sequence[Node] = ()
+    """The other nodes that failed together with this one."""
+    stranded: Sequence[Allocation] = ()
+    """The allocations of this node and, if it is the first to be declared lost, of the nodes that failed with it."""
     priorities: Mapping[Ref, int] = field(default_factory=dict)
     """The priority of each job on the node. Read only while the node is silent."""
 
@@ -88,6 +93,9 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
     if facts is not None and phases.is_silent(facts, None if pool is None else pool.spec, reader):
         silence = reader.silence_around(node)
     allocations = tuple(reader.allocations(node=node.name))
+    cohort = _cohort(node, pool, silence, reader)
+    is_first = all(peer.status.phase == "silent" for peer in cohort)
+    stranded = (*allocations, *(each for peer in cohort if is_first for each in reader.allocations(node=peer.name)))
     rules = Health() if pool is None else pool.spec.health
     services = {job_name_on(service.name, node.name): service for service in reader.list_all(NodeService)}
     is_launching = machine.is_managed(node) and facts is None
@@ -114,9 +122,21 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         interruption=_find_interruption(node, reader),
         services=services,
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
-        priorities={} if silence is NO_SILENCE else _priorities(allocations, reader),
+        cohort=cohort,
+        stranded=stranded,
+        priorities={} if silence is NO_SILENCE else _priorities(stranded, reader),
         data=retained_volumes.observe(node, allocations, reader),
     )
+
+
+def _cohort(node: Node, pool: Pool | None, silence: Silence, reader: FleetReader) -> list[Node]:
+    """Return the nodes that went silent within a heartbeat of this one, and so probably failed at the same time."""
+    since = node.status.silent_since
+    if since is None or node.status.phase != "silent" or pool is None or silence.exceeds(pool.spec.brake):
+        return []
+    window = pool.spec.disconnect.heartbeat_interval_seconds + COHORT_SLACK_SECONDS
+    peers = filter(None, (reader.by_name(Node, name) for name in sorted(silence.names)))
+    return [peer for peer in peers if abs((peer.status.silent_since or 0.0) - since) <= window]
 
 
 def _has_effects(node: Node) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volume_requests import REPLACING
 from rmctl.controllers.fleet.volumes import Group, Site
-from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
-from rmctl.placement import CONTAINER, Placed, plan
-from rmctl.placement.explain.trace import describe_plan
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
+from rmctl.placement import CONTAINER
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -100,7 +102,8 @@ def _place(job: Job, group: Group, node: str | None, excluded: dict[str, str], r
         request = request_for(
             job.ref, spec, siblings, fleet, ever_ran=True, excluded=excluded, now=reader.now, pin=node
         )
-        result = plan(request, fleet, policy_of(pool.spec, reader.scheduling(), archived=pool.deleting))
-    if isinstance(result.outcome, Placed):
-        return Target(result.outcome.node)
-    return Target(None, f"no existing node fits {job.ref}: {describe_plan(result)}")
+        closed = {tier.name: "a volume only moves to an existing node" for tier in pool.spec.tiers}
+        result = schedule([Ask(request, job.uid)], fleet, Provisioner(pool, reader.scheduling(), Supply(), closed))
+    if isinstance(result, Granted):
+        return Target(result.placed.node)
+    return Target(None, f"no existing node fits {job.ref}: {result.reason}")

@@ -9,7 +9,6 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from rmctl.api.agents.instances import put_newer
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.http.job_usage import MIB, read_usage
 from rmctl.api.http.roles import ROOT
@@ -17,6 +16,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.usage_metrics import CACHE_SECONDS_PER_INSTANCE, PoolUsageMetrics
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_from_wire, instance_to_wire
+from rmctl.controllers.providers.instance_reports import put_newer
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation

@@ -264,7 +264,7 @@ def test_plan_shows_randomly_chosen_nodes_and_reservation_use(api: FakeApi, rmct
     api.on("POST plan", an_outcome(placements=[web, train]))
     assert rmctl("plan", "-f", hello).out == (
         "bundle/hello would be created\n"
-        "  job/hello/primary/web    → a  tier local, or c, b (chosen at random)\n"
+        "  job/hello/primary/web    → a  tier local, tied with c, b\n"
         "  job/hello/primary/train  → d  tier local, in its reservation night\n"
     )
 

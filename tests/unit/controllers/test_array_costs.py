@@ -12,7 +12,7 @@ from types import FrameType
 
 import pytest
 
-from rmctl.api.agents.instances import ownership_of, put_newer
+from rmctl.controllers.providers.instance_reports import ownership_of, put_newer
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import nodes, resource_rows

@@ -15,12 +15,9 @@ from rmctl.api.agents.reports import SlotUpdate
 from rmctl.controllers.fleet import drains, restart_audit
 from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.preview import Preview, preview
+from rmctl.controllers.planning.preview import Preview
 from rmctl.placement import planner
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.bundle import BundleSpec
-from rmctl.resources.kinds.job_tasks import MAX_SLOTS
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, Deferred, Rejected
 from rmctl.resources.records.task_report import TaskResult
 from rmctl.store import changes, effects, pauses, tasks
@@ -299,24 +296,15 @@ def test_a_plan_stops_placing_the_slots_of_arrays_without_a_count(fleet: ArrayFl
         a_job_entry("open", tasks=9, requirements={"requiredCapacity": 0.1}),
         a_job_entry("two", tasks=9, count=2, requirements={"requiredCapacity": 0.1}),
     )
-    bundle = replace(fleet.get(BUNDLE), spec=BundleSpec.model_validate(a_bundle(*entries)))
-    with fleet.store.read() as tx:
-        planned = fleet_after(tx, [bundle], fleet.manager.fleet)
-        planned.further_slots = MAX_SLOTS - 3
-        previews = preview(tx, bundle, fleet.manager.fleet, planned)
-    assert [job.tasks for job in previews if job.tasks] == [
-        "9 tasks to run, at least 4 at a time",
+    assert [job.tasks for job in fleet.plan(other=a_bundle(*entries))] == [
+        "9 tasks to run, 9 at a time",
         "9 tasks to run, 2 at a time",
     ]
 
 
 def test_a_plan_counts_the_tasks_left_to_run_and_repeats_none(fleet: ArrayFleet) -> None:
     def plan(**changes: Any) -> Preview:
-        bundle = fleet.get(BUNDLE)
-        spec = BundleSpec.model_validate(a_bundle(a_job_entry("sweep", **changes)))
-        with fleet.store.read() as tx:
-            planned = fleet_after(tx, [bundle], fleet.manager.fleet)
-            return preview(tx, replace(bundle, spec=spec), fleet.manager.fleet, planned)[0]
+        return fleet.plan(**{fleet.get(BUNDLE).name: a_bundle(a_job_entry("sweep", **changes))})[0]
 
     fleet.exit_code = lambda task: int(task.index == 1)
     fleet.submit(3)

@@ -10,8 +10,6 @@ import pytest
 
 from rmctl.agent.errors import PORT_TAKEN
 from rmctl.api.agents.messages import command_to_wire
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.preview import preview
 from rmctl.controllers.providers.agent_commands import Command, StartPrepared
 from rmctl.controllers.workloads.expansion import expand
 from rmctl.resources.instants import rfc3339
@@ -289,10 +287,7 @@ def test_a_drain_creates_no_migration_for_a_member_that_is_waiting(fleet: Elasti
 
 def test_a_plan_shows_no_member_as_placed_unless_all_fit(fleet: ElasticFleet) -> None:
     fleet.apply("bundle/g", a_gang(4))
-    bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
-    with fleet.store.read() as tx:
-        previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
-    assert [member.outcome for member in previews] == ["unschedulable"] * 4
+    assert [member.outcome for member in fleet.plan(g=None)] == ["unschedulable"] * 4
 
 
 @pytest.mark.parametrize(("max_nodes", "launched"), [(1, 0), (2, 2)])
@@ -350,9 +345,7 @@ def test_a_job_stops_waiting_when_its_reservation_is_deleted(fleet: ElasticFleet
     reserve_busy_fleet(fleet)
     fleet.apply("bundle/g", a_bundle(a_job_entry()))
     fleet.delete("bundle/x")
-    bundle, view = fleet.get("bundle/g"), fleet.manager.fleet
-    with fleet.store.read() as tx:
-        (planned,) = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
+    (planned,) = fleet.plan(g=None)
     assert (nodes_held(fleet), planned.waits_for) == ([], "reservation/g to be booked")
     fleet.delete("reservation/g")
     assert fleet.is_running()

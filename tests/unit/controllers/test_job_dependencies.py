@@ -10,8 +10,6 @@ import pytest
 
 from rmctl.api.http.operations.undo import UndoRequest, _choose_steps
 from rmctl.controllers.admission.dependencies import check_dependencies
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.preview import preview
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.validation import Invalid, parse
@@ -236,10 +234,7 @@ def test_a_plan_lets_a_job_reuse_the_capacity_of_its_dependencies(fleet: Elastic
     whole = {"requiredCapacity": 8}
     entries = [step(name, requirements=whole, after={other: "completed"}) for name, other in ("cb", "ba")]
     fleet.apply("bundle/p", a_bundle(*entries, step("a", requirements=whole)))
-    bundle, view = fleet.get("bundle/p"), fleet.manager.fleet
-    with fleet.store.read() as tx:
-        previews = preview(tx, bundle, view, fleet_after(tx, [bundle], view))
-    assert [(job.node, job.waits_for) for job in previews] == [
+    assert [(job.node, job.waits_for) for job in fleet.plan(p=None)] == [
         ("n1", "b to complete"),
         ("n1", "a to complete"),
         ("n1", ""),

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
-from rmctl.resources.kinds.job import Blocker, JobStatus
+from rmctl.resources.kinds.job import Blocker, JobStatus, Wait
 from rmctl.resources.names import Ref
 from tests.support.job_stage import START, JobStage, a_job, a_pool_resource, complete_start
 
@@ -146,7 +146,7 @@ def test_job_with_a_missing_pool_is_unschedulable() -> None:
     problem = "pool local does not exist; create it, or specify a different pool in the bundle"
     assert env.condition_tuple("Unschedulable") == ("True", "NoPool", problem)
     assert env.condition_tuple() == ("False", "NoFit", f"is waiting for a node: {problem}")
-    assert decision.requeue_after == 30
+    assert (env.job.status.wait, decision.requeue_after) == (Wait(reason="Pool", on=("pool/local",)), None)
 
 
 @pytest.mark.req("F59", "F60")
@@ -296,8 +296,8 @@ def test_start_unknown_to_the_agent_fails_once_the_agent_is_connected() -> None:
     env = stage()
     env.run()
     env.respond("start/1/1", "applied").after(61)
-    decision = env.state("node-a", connected=False).settle()
-    assert (env.job.status.attempt, decision.requeue_after) == (1, 5)
+    env.state("node-a", connected=False).settle()
+    assert (env.job.status.attempt, env.job.status.wait) == (1, Wait(reason="Instance", on=("node/node-a",)))
     env.state("node-a", connected=True).run()
     assert (env.job.status.attempt, env.job.status.phase) == (2, "backoff")
 
@@ -316,14 +316,15 @@ def test_deletion_stops_the_instance_before_releasing_its_allocation() -> None:
     assert [e.type for e in decision.events] == ["JobDeleted"]
 
 
-def test_deletion_requeues_until_the_agent_is_connected() -> None:
+def test_deletion_waits_until_the_agent_is_connected() -> None:
     env = stage()
     env.run()
     env.respond("start/1/1", "applied")
     env.job = replace(env.job, deletion_timestamp=env.now)
     env.run()
     env.state("node-a", connected=False).respond("stop/1/1", "applied").after(90)
-    assert env.settle().requeue_after == 5
+    env.settle()
+    assert env.job.status.wait == Wait(reason="Instance", on=("node/node-a",))
     env.state("node-a", connected=True).run()
     assert env.gone
 
@@ -348,7 +349,7 @@ def test_backup_with_anti_affinity_is_placed_after_the_primary() -> None:
     env = stage(role="backup", index=1, forbid={"sameNode": "forbid"})
     env.sibling("ch.primary.web", waits=True, untried=True)
     decision = env.run()
-    assert (decision.ledger_changes, decision.requeue_after) == ((), 1)
+    assert (decision.ledger_changes, env.job.status.wait) == ((), Wait(reason="Primary", on=("job/ch/primary/web",)))
     env.siblings.clear()
     env.sibling("ch.primary.web", on="node-a").run()
     assert env.job.status.node == "node-b"

@@ -308,8 +308,9 @@ def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_end
 LAST_READY = "it is the last ready job, and ch/backup/web is not ready; use --force to proceed anyway"
 
 
-def test_move_requeues_while_waiting_for_the_other_replica(moving):
-    assert moving.peer(ready=False).run().requeue_after == 5
+def test_move_waits_for_the_other_replica(moving):
+    moving.peer(ready=False).run()
+    assert "job/ch/backup/web" in moving.job.status.wait.on
     assert moving.job.status.move.reason == f"is waiting: {LAST_READY}"
     moving.after(60).run()
     assert (phases(moving), list(moving.allocations)) == (["pending"], [OLD])

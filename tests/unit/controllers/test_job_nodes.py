@@ -272,7 +272,7 @@ def test_abandoned_instance_blocks_a_start_after_switching_from_replace(rule: st
     env.run()
     complete_start(env).spec(onDisconnect=rule).ended()
     decision = env.after(5).run()
-    assert (decision.effects, env.job.status.phase, decision.requeue_after) == ((), "stopping", 30)
+    assert (decision.effects, env.job.status.phase, env.job.status.wait.on) == ((), "stopping", ("node/node-a",))
     assert env.condition_tuple() is not None
     env.state("node-a", silent=False, lost=False, connected=True)
     assert [e.key for e in env.run().effects] == ["stop/1/1"]
@@ -304,7 +304,8 @@ def test_node_without_a_heartbeat_since_server_start_is_a_last_resort() -> None:
 @pytest.mark.req("F386")
 def test_job_waits_for_the_first_agent_after_server_start() -> None:
     env = JobStage(agents_expected=True).node("node-a")
-    assert env.run().requeue_after == pytest.approx(1)
+    env.run()
+    assert (env.job.status.wait.reason, env.job.status.wait.on) == ("Agents", ("pool/local",))
     assert (env.job.status.phase, env.job.status.node) == ("pending", None)
     env.agents_expected = False
     env.run()

@@ -8,26 +8,28 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.messages import RECOVERING
-from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.planning.preview import explain, preview
-from rmctl.controllers.planning.spares_preview import plan_spares
+from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.scheduling.settings import Scheduling
-from rmctl.controllers.workloads.expansion import expand
+from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.placement import Amounts, NodeView
+from rmctl.resources import conditions
 from rmctl.resources.cron import next_time
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.local_times import format_local_times
-from rmctl.store import resources
+from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
+from tests.support import previews
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.previews import read_fleet
 
 BUNDLE = Ref("bundle", "ch", "default")
 JOB = Ref("job", "ch.primary.web", "default")
@@ -48,18 +50,18 @@ def test_a_job_that_was_dropped_stays_down_until_its_bundle_changes(store: Store
         (expected,) = expand(BUNDLE.name, bundle.spec, {})
         document = expected.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
         job = resources.create(tx, Ref("job", expected.key.wire, "default"), document, owner=bundle.uid)
-        status = JobStatus(phase="dropped", terminal="JobDropped: exit 3", history_generation=bundle.generation)
+        status = JobStatus(
+            phase="dropped",
+            terminal="JobDropped: exit 3",
+            history_generation=bundle.generation,
+            run_fingerprint=run_fingerprint(expected.spec),
+        )
         resources.replace_status(tx, job, status)
 
     store.write(drop)
-    fleet = Fleet(store)
-    fleet.hydrate()
 
     def answers() -> list[str]:
-        with store.read() as tx:
-            bundle = resources.get(tx, BUNDLE)
-            assert isinstance(bundle, Bundle)
-            return [placement.outcome for placement in preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))]
+        return [placement.outcome for placement in previews.plan(store, ch=None)]
 
     assert answers() == ["dropped"]
     other = a_bundle(a_job_entry("web"), a_job_entry("more"), pool=POOL.name)
@@ -88,7 +90,7 @@ def test_explain_uses_the_same_request_as_the_reconcile(store: Store) -> None:
     with store.read() as tx:
         job = resources.get(tx, JOB)
         assert isinstance(job, Job)
-        explanation = explain(tx, job, fleet, 0.0)
+        explanation = explain(FleetReader(tx, fleet, 0.0), job)
     assert explanation is not None
     assert explanation.message == "no node fits: 1 node is cordoned"
     assert explanation.command == "rmctl node join a-1 --capacity 1 --pool local"
@@ -108,6 +110,11 @@ CLOUD = {
 }
 
 
+def cloud_fleet(store: Store) -> Fleet:
+    with store.read() as tx:
+        return read_fleet(store, tx, Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443"))
+
+
 def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store) -> None:
     """Three small jobs need two instances. The rest get an unpriced type, as the budget allows no third small one."""
     jobs = [a_job_entry(name, requirements={"requiredCapacity": 1}) for name in ("a", "b", "c")]
@@ -120,23 +127,20 @@ def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store)
         resources.replace(tx, resources.get(tx, BUNDLE), document=a_bundle(*jobs, pool=POOL.name))
 
     store.write(change)
-    fleet = Fleet(store, Scheduling(clouds=frozenset({"aws"})))
-    fleet.hydrate()
-    planned = PlannedFleet(fleet.copy_view())
-    with store.read() as tx:
-        bundle = resources.get(tx, BUNDLE)
-        assert isinstance(bundle, Bundle)
-        placements = preview(tx, bundle, fleet, planned)
+    with previews.sandbox_of(store, cloud_fleet(store)) as sandbox:
+        placements = previews.run_previews(sandbox, BUNDLE)
+        jobs = {node: [job.job for job in placements if job.machine == node] for node in sandbox.launches}
+        launches = sandbox.read(partial(sandbox.launches.to_document, jobs))
     small = {"pool": "local", "tier": "spot", "provider": "aws", "region": "eu-central-1", "launchMode": "spot"}
     large = {**small, "instanceType": "m5.xlarge", "pricePerHour": None}
     small |= {"instanceType": "m5.large", "pricePerHour": 0.1}
-    assert planned.machines() == [
+    assert launches["machines"] == [
         {"name": "new machine 1", **small, "jobs": ["ch/primary/a", "ch/primary/b"]},
         {"name": "new machine 2", **small, "jobs": ["ch/primary/c"]},
         {"name": "new machine 3", **large, "jobs": ["ch/primary/large"]},
         {"name": "new machine 4", **large, "jobs": ["ch/primary/d", "ch/primary/e"]},
     ]
-    assert planned.spend() == [{"pool": "local", "perHour": 0, "planned": 0.2, "unpriced": 2, "ceiling": 0.25}]
+    assert launches["spend"] == [{"pool": "local", "perHour": 0, "planned": 0.2, "unpriced": 2, "ceiling": 0.25}]
     assert {placement.outcome for placement in placements} == {"provision"}
 
 
@@ -157,19 +161,23 @@ def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limit
 
     def change(tx) -> SparePool:
         resources.replace(tx, resources.get(tx, POOL), document=a_pool(tiers=[CLOUD], limits=limits))
+        resources.request_deletion(tx, resources.get(tx, BUNDLE))
         spare_pool = resources.create(tx, Ref("spare-pool", POOL.name), document)
         assert isinstance(spare_pool, SparePool)
         return spare_pool
 
     spares = store.write(change)
-    fleet = Fleet(store, Scheduling(clouds=frozenset({"aws"})))
-    fleet.hydrate()
-    planned = PlannedFleet(fleet.copy_view())
-    with store.read() as tx:
-        message = plan_spares(tx, spares, fleet, planned)
-    assert message.startswith(obstacle)
-    assert (len(planned.machines()), planned.spend()[0]["planned"]) == (expected_count, round(expected_count * 0.1, 4))
-    assert planned.machines()[0] == {
+    with previews.sandbox_of(store, cloud_fleet(store)) as sandbox:
+        sandbox.settle()
+        launches = sandbox.read(partial(sandbox.launches.to_document, {}))
+        stalled = conditions.find(sandbox.read(lambda reader: reader.find(spares.ref)).status.conditions, "Stalled")
+    assert (stalled.message if stalled else "").startswith(obstacle)
+    assert (len(launches["machines"]), launches["spend"][0]["planned"]) == (
+        expected_count,
+        round(expected_count * 0.1, 4),
+    )
+    assert launches["machines"][0] == {
+        "spare": True,
         "name": "new machine 1",
         "pool": "local",
         "tier": "spot",
@@ -195,13 +203,8 @@ def test_plan_lists_every_node_in_a_random_tie_break(store: Store) -> None:
             ledger.set_capacity(tx, name, POOL.name, {"vcpu": (4000, 4000)})
 
     store.write(more)
-    fleet = Fleet(store)
-    fleet.hydrate()
-    with store.read() as tx:
-        bundle = resources.get(tx, BUNDLE)
-        assert isinstance(bundle, Bundle)
-        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
-    assert (placement.node, placement.drawn) == ("a", ("a", "b"))
+    (placement,) = previews.plan(store, ch=None)
+    assert placement.node in placement.drawn == ("a", "b")
 
 
 def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) -> None:
@@ -216,12 +219,7 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
         ledger.set_capacity(tx, "a", POOL.name, {"vcpu": (4000, 4000)})
 
     store.write(change)
-    fleet = Fleet(store)
-    fleet.hydrate()
-    with store.read() as tx:
-        bundle, now = resources.get(tx, BUNDLE), tx.now
-        assert isinstance(bundle, Bundle)
-        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
+    placements, now = previews.plan(store, ch=None), FakeClock().now()
     times = [next_time("0 3 * * *", "UTC", now + day * 86_400) for day in range(3)]
     assert [(placement.node, placement.outcome) for placement in placements] == [
         ("a", "scheduled"),
@@ -243,43 +241,31 @@ def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store)
         resources.replace(tx, resources.get(tx, BUNDLE), document=a_bundle(nightly, pool=POOL.name))
 
     store.write(change)
-    fleet = Fleet(store, Scheduling(clouds=frozenset({"aws"})))
-    fleet.hydrate()
-    with store.read() as tx:
-        bundle = resources.get(tx, BUNDLE)
-        assert isinstance(bundle, Bundle)
-        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
+    (placement,) = previews.plan(store, cloud_fleet(store), ch=None)
     warning = "would need a new instance now; launching may take 10m, but startWithinSeconds is 60"
     assert (placement.outcome, placement.message.partition("; ")[2]) == ("scheduled", warning)
 
 
 def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
-    fleet = Fleet(store)
-    fleet.hydrate()
-    engine = {"rmctl/driver.container": ("1", "system"), "rmctl/driver.process": ("1", "system")}
-    capacity, tier = Amounts(8000, 8, 8192), tier_of_the_pool(store)
-    cached = frozenset({"nginx:1.26"})
-    fleet.view.put_node(NodeView(name="a", pool=POOL.name, tier=tier, capacity=capacity, labels=engine, images=cached))
+    def add_node(tx) -> None:
+        labels = {"rmctl/driver.container": "1", "rmctl/driver.process": "1"}
+        resources.create(tx, Ref("node", "a"), {"pool": POOL.name}, labels=labels)
+        ledger.set_capacity(tx, "a", POOL.name, {"vcpu": (4000, 4000)})
+        nodes.put_facts(tx, NodeFacts("a", "boot", Inventory(4000, 4, 8192, "a", images=("nginx:1.26",)), tx.now, True))
+
+    store.write(add_node)
     pulls = {}
     for image in ("nginx:1.26", "nginx:1.27"):
-        document = a_bundle({**a_job_entry("web"), "image": image}, pool=POOL.name)
-        store.write(lambda tx, document=document: resources.replace(tx, resources.get(tx, BUNDLE), document=document))
-        with store.read() as tx:
-            bundle = resources.get(tx, BUNDLE)
-            assert isinstance(bundle, Bundle)
-            (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
+        (placement,) = previews.plan(store, ch=a_bundle({**a_job_entry("web"), "image": image}, pool=POOL.name))
         pulls[image] = (placement.outcome, placement.pulls)
     assert pulls == {"nginx:1.26": ("placed", ""), "nginx:1.27": ("placed", "nginx:1.27")}
 
 
 def test_identical_unschedulable_jobs_share_one_search_for_advice(store: Store, monkeypatch) -> None:
     entries = (a_job_entry("web", count=3), a_job_entry("db", requirements={"requiredCapabilities": ["ssd"]}))
-    bundle = store.write(lambda tx: resources.replace(tx, resources.get(tx, BUNDLE), document=a_bundle(*entries)))
-    fleet, searched = Fleet(store), []
-    fleet.hydrate()
+    searched = []
     monkeypatch.setattr(
-        "rmctl.controllers.planning.preview.would_fit", lambda asked, *_: searched.append(asked.job) or ()
+        "rmctl.controllers.planning.explanation.would_fit", lambda asked, *_, size: searched.append(asked.job) or ()
     )
-    with store.read() as tx:
-        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
+    placements = previews.plan(store, ch=a_bundle(*entries))
     assert (searched, [placement.missing for placement in placements]) == (["web", "db"], [(), (), (), ("ssd",)])

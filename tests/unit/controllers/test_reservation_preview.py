@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.planning.planned_fleet import PlannedFleet
-from rmctl.controllers.planning.reservation_preview import preview_reservation
+from rmctl.controllers.planning.reservation_preview import ReservationPreviews
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
@@ -23,6 +21,7 @@ from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.previews import sandbox_of
 
 LABELS = {"rmctl/cap.devices.limits": "1"}
 
@@ -46,23 +45,16 @@ def node(store: Store, name: str, count: int = 8, **labels: str) -> None:
 
 
 def preview(store: Store, **spec: Any) -> dict[str, Any]:
-    """Preview a reservation. Later previews in the same test see whatever this one stores."""
     document = {"pool": "local", "devices": [{"class": "gpu", "count": 8, "topology": "nvlink-all"}], **spec}
-    fleet = Fleet(store)
-    fleet.hydrate()
-    ref = Ref("reservation", "asked", "default")
+    return preview_all(store, asked=document)[0]
 
-    def run_preview(tx) -> dict[str, Any]:
-        reservation = resources.find(tx, ref) or resources.create(tx, ref, document)
-        assert isinstance(reservation, Reservation)
-        return preview_reservation(
-            tx, resources.replace(tx, reservation, document=document), fleet, PlannedFleet(fleet.copy_view())
-        )
 
-    before = fleet.view.revision
-    result = store.write(run_preview)
-    assert fleet.view.revision == before
-    return result
+def preview_all(store: Store, **documents: dict[str, Any]) -> list[dict[str, Any]]:
+    refs = {Ref("reservation", name, "default"): document for name, document in documents.items()}
+    with sandbox_of(store, None, refs) as sandbox:
+        previews = ReservationPreviews(sandbox, sandbox.write(lambda tx: [resources.get(tx, ref) for ref in refs]))
+        sandbox.settle()
+        return [sandbox.read(partial(previews.read, ref)) for ref in refs]
 
 
 @pytest.mark.req("P139")
@@ -147,7 +139,6 @@ def test_booked_reservation_previews_its_current_node(store: Store) -> None:
         "r.1.0", "r", Ref("reservation", "asked", "default"), "0", "local", "b", 0,
         devices=tuple(Booking(f"b-{at}") for at in range(8)), starts_at=0.0,
     )  # fmt: skip
-    fleet = Fleet(store)
 
     def book(tx) -> Any:
         spec = {"pool": "local", "devices": [{"class": "gpu", "count": 4}]}
@@ -155,24 +146,12 @@ def test_booked_reservation_previews_its_current_node(store: Store) -> None:
         ledger.reserve(tx, replace(own, id=f"{reservation.uid}.1.0", uid=reservation.uid))
         return reservation
 
-    booked = store.write(book)
-    fleet.hydrate()
-    with store.read() as tx:
-        candidates = preview_reservation(tx, booked, fleet, PlannedFleet(fleet.copy_view()))["candidates"]
-    assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 4)]
+    store.write(book)
+    candidates = preview(store, devices=[{"class": "gpu", "count": 2}])["candidates"]
+    assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 2)]
 
 
 def test_previews_in_one_batch_share_capacity(store: Store) -> None:
     node(store, "a", 4)
-    fleet = Fleet(store)
-    fleet.hydrate()
     spec = {"pool": "local", "devices": [{"class": "gpu", "count": 3}]}
-
-    def look(tx) -> list[bool]:
-        scratch = fleet.copy_view()
-        reservations = [resources.create(tx, Ref("reservation", name, "default"), spec) for name in ("one", "two")]
-        return [
-            preview_reservation(tx, reservation, fleet, PlannedFleet(scratch))["fits"] for reservation in reservations
-        ]
-
-    assert store.write(look) == [True, False]
+    assert [booking["fits"] for booking in preview_all(store, one=spec, two=spec)] == [True, False]

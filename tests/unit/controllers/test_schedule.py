@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.planning.preview import explain
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.store import events
 from tests.support.builders import a_bundle, a_job_entry, a_pool
@@ -110,5 +111,5 @@ def test_advice_for_a_gang_makes_every_member_fit(fleet: ElasticFleet, size: int
     fleet.apply("node/b", {"cordoned": True})
     fleet.apply("bundle/g", a_bundle(job("t", 3, count=size, gang=True)))
     with fleet.store.read() as tx:
-        advice = explain(tx, fleet.get("job/g/primary/t"), fleet.manager.fleet, 0.0).would_fit
+        advice = explain(FleetReader(tx, fleet.manager.fleet, 0.0), fleet.get("job/g/primary/t")).would_fit
     assert ("rmctl uncordon b" in [suggestion.command for suggestion in advice]) == helps

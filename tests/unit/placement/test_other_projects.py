@@ -8,9 +8,10 @@ import pytest
 
 from rmctl.placement import plan
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import describe_plan, format_trace, trace
+from rmctl.placement.explain.trace import describe_plan, format_trace
 from rmctl.placement.search.search import place
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request
+from tests.support.traces import trace
 
 
 @pytest.mark.parametrize("fields", [{"exclusive": True}, {"ask": 4}, {"ask": 4, "reservation": "uid"}])

@@ -10,11 +10,11 @@ import pytest
 
 from rmctl.placement import WEIGHTED, Placed, PoolPolicy, Ranking, place, plan, ranking_from
 from rmctl.placement.amounts import SCALE
-from rmctl.placement.explain.trace import trace
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.placement.policy import reweighted, with_scorers
 from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
+from tests.support.traces import trace
 
 FLEET = a_fleet(a_node("a"), a_node("b"), a_node("c"))
 

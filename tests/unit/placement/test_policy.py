@@ -15,9 +15,10 @@ from rmctl.placement import (
 )
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.criteria import level_scores
-from rmctl.placement.explain.trace import random_candidates, trace
+from rmctl.placement.explain.trace import random_candidates
 from rmctl.placement.policy import seeded_index
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request
+from tests.support.traces import trace
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,9 @@ import pytest
 
 from rmctl.placement import Forbid, PoolPolicy, Shape, Spare, TierPolicy, plan
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import format_trace, summary, trace
+from rmctl.placement.explain.trace import format_trace, summary
 from tests.support.placement_worlds import a_claim, a_fleet, a_node, a_request, vcpu
+from tests.support.traces import trace
 
 FLEET = a_fleet(
     a_node("node-a", zone="zone-a"),

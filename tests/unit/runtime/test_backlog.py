@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from benchmarks.one_thread import SingleThreadedServer
-from rmctl.controllers.kinds.job import placement
+from rmctl.controllers.kinds.job import decision
 from rmctl.controllers.scheduling import backlog
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -115,7 +115,7 @@ def test_a_new_job_does_not_overtake_a_pending_job_of_higher_priority(pool):
 
 
 def test_a_retry_does_not_overtake_a_pending_job_of_higher_priority(pool, monkeypatch):
-    monkeypatch.setattr(placement, "RETRY_SECONDS", 3.0)
+    monkeypatch.setattr(decision, "RETRY_SECONDS", 3.0)
     pool.add("low", 1)
     pool.wait(2)
     pool.add("high", 9)
@@ -125,7 +125,7 @@ def test_a_retry_does_not_overtake_a_pending_job_of_higher_priority(pool, monkey
 
 
 def test_capacity_that_a_retry_discovers_goes_to_the_highest_priority(pool, monkeypatch):
-    monkeypatch.setattr(placement, "RETRY_SECONDS", 3.0)
+    monkeypatch.setattr(decision, "RETRY_SECONDS", 3.0)
     pool.add("low", 1)
     pool.wait(2)
     pool.add("middle", 5, requiredMemoryMiB=64)
@@ -235,7 +235,7 @@ def test_offers_stop_when_no_job_fits(pool):
 
 @pytest.mark.parametrize(("jobs", "seconds"), [(5, 30), (10, 30), (25, 75)])
 def test_jobs_in_a_long_backlog_retry_less_often(pool, monkeypatch, jobs, seconds):
-    monkeypatch.setattr(placement, "LARGE_BACKLOG", 10)
+    monkeypatch.setattr("rmctl.controllers.kinds.job.decision.LARGE_BACKLOG", 10)
     pool.store.write(lambda tx: [submit(tx, f"b{number}") for number in range(jobs)])
     pool.wait(2)
     with pool.store.read() as tx:

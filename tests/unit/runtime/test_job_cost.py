@@ -15,8 +15,8 @@ from sqlalchemy import event
 
 from benchmarks.floor import measure_floor, recorded
 from benchmarks.one_thread import SingleThreadedServer
-from rmctl.api.agents.instances import START_RESULT_WAIT_SECONDS
 from rmctl.api.agents.messages import Hello, JobDirectory
+from rmctl.controllers.providers.instance_reports import START_RESULT_WAIT_SECONDS
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.names import Ref

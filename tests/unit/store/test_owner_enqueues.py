@@ -32,6 +32,7 @@ from rmctl.resources.kinds.job import (
     Run,
     TakenFrom,
     Verdict,
+    Wait,
 )
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.job_references import Place
@@ -108,6 +109,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "image_digest": "sha256:7",
     "history_generation": 7,
     "verdict": Verdict(reason="Dropped", message="exit 1"),
+    "wait": Wait(reason="Pool", on=("pool/local",)),
     "blocker": Blocker(reason="NoFit", message="is full"),
     "terminal": "Dropped: exit 1",
     "schedule": Clock(runs=(Run(time=7.0, outcome="failed"),)),

@@ -11,6 +11,7 @@ from rmctl.api.http.pages.parts.trends import Trend
 from rmctl.api.http.pages.render import format_vcpu
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.controllers.scheduling.queue_messages import describe_use
+from rmctl.resources import conditions
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import GPU, ProjectStatus
 from rmctl.store.capacity import fleet_capacity
@@ -52,6 +53,9 @@ class PoolCapacity(NamedTuple):
     queued: int | None
     unschedulable: int
     projects: tuple[ProjectShare, ...]
+    survives: str
+    """The status of its `Survives` condition, or empty if it has no `survive`."""
+    survival: str
 
 
 def usage_by_pool(tx: Tx, lines: StatusSnapshot) -> UsageByName:
@@ -81,7 +85,8 @@ def pool_capacities(
     tx: Tx, lines: StatusSnapshot, usage: UsageByName, trends: Mapping[str, Trend]
 ) -> tuple[PoolCapacity, ...]:
     nodes = Counter(node.pool for node in lines.of("node"))
-    stored = (pool for _, pool in read_resources(tx, lines.of("pool")) if isinstance(pool, Pool))
+    stored = [pool for _, pool in read_resources(tx, lines.of("pool")) if isinstance(pool, Pool)]
+    promises = {pool.name: conditions.find(pool.status.conditions, "Survives") for pool in stored}
     queues = {pool.name: pool.status.queue for pool in stored}
     summaries = []
     for name in sorted(line.stored_name for line in lines.of("pool")):
@@ -98,6 +103,7 @@ def pool_capacities(
                 None if queue is None else queue.queued_jobs,
                 0 if queue is None else queue.unschedulable_jobs,
                 () if queue is None else tuple(map(_project_share, queue.projects)),
+                *((promise.status, promise.message) if (promise := promises.get(name)) else ("", "")),
             )
         )
     return tuple(summaries)

@@ -10,10 +10,10 @@ from rmctl.controllers.kinds.job import addresses
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS, is_new
 from rmctl.controllers.kinds.job.conversions import gpu_index_on
-from rmctl.controllers.kinds.job.placement import RETRY_SECONDS
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.scheduling import placement_requests
 from rmctl.resources.kinds.job_parameters import parameter_text
+from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch
 from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Attempt, Slot, TaskRow
@@ -25,7 +25,6 @@ MIN_BATCH_SECONDS = 0.1
 MAX_BYTES_PER_RECONCILE = 512 * 1024
 """Bounds both the transaction and the commands. Each task counts as `TASK_BYTES` plus the size of its parameters."""
 TASK_BYTES = 256
-CONNECT_POLL_SECONDS = 1.0
 
 
 class Dispenser:
@@ -148,9 +147,9 @@ def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
         if node is None or not node.booted or are_planned(devices):
             continue  # the node enqueues the job once it has booted
         if slot.node in builder.view.unconnected:
-            array.requeue(CONNECT_POLL_SECONDS)
+            array.wait("Agents", Ref("node", slot.node))
         elif not dispenser.has_tasks_for(slot):
-            array.requeue(RETRY_SECONDS)
+            array.wait("Capacity")
         elif taken := dispenser.take(slot, 1):
             command = SlotCommand(slot.instance, taken[1], devices=devices, gpu_index=gpu_index_on(node, devices))
             array.send(taken[0]._replace(fenced=spec.on_disconnect == "stop"), command, starts=True)

@@ -12,10 +12,10 @@ from rmctl.controllers.kinds.job.decision import is_draining_node
 from rmctl.controllers.kinds.job.eviction import KILL_GRACE_SECONDS
 from rmctl.controllers.kinds.job.instances import is_lost_with_node
 from rmctl.controllers.kinds.job.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
-from rmctl.controllers.kinds.job.stopping import DISCONNECTED_CHECK_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import START_SLOTS, SlotCommand, instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
+from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, STOPPED_FIRST, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.task_rows import Slot, SlotState
@@ -49,15 +49,14 @@ def end_lost_slots(array: ArrayState) -> None:
 def stop_abandoned_slots(array: ArrayState) -> None:
     """Stop the slots that were ended as lost, once their node is back.
 
-    A Hello also stops them, but a node that returns on its old stream sends none. Nothing enqueues the job in that
-    case, so it polls.
+    A Hello also stops them, but a node that returns on its old stream sends none.
     """
     view = array.view
     known = {slot.number for slot in view.slots}
     abandoned = [row for row in view.instances if row.alive and row.attempt not in known]
     if not abandoned:
         return
-    array.requeue(DISCONNECTED_CHECK_SECONDS)
+    array.wait("Instance", *(Ref("node", row.node) for row in abandoned))
     addressed = {instance for effect in view.effects for instance in instances_of(effect)}
     for row in abandoned:
         if row.state != "stopping" and row.id not in addressed and view.job.node(row.node).connected:

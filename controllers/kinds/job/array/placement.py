@@ -12,9 +12,11 @@ from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.conversions import allocation_for, placement_request
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.restart_policy import NO_EXCLUSION
+from rmctl.controllers.kinds.job.scheduling import seed_of
 from rmctl.controllers.scheduling.conversions import claim_of, node_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.placement import Request
+from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.task_rows import Slot, slot_instance
 from rmctl.resources.values import changed
@@ -33,7 +35,8 @@ def place_slots(array: ArrayState) -> None:
     if wanted <= 0 or array.is_discarding:
         return
     if array.progress.failing_nodes and not array.fits_elsewhere and array.has_only_last_retries:
-        array.requeue(placement.RETRY_SECONDS)  # in the backlog, it would be offered the failing nodes
+        # In the backlog, it would be offered the failing nodes.
+        array.wait("Capacity", Ref("pool", array.job.spec.pool))
         return
     array.needs_slots = _may_place(array)
     if array.has_released:
@@ -51,8 +54,10 @@ def place_slots(array: ArrayState) -> None:
     if array.needs_slots:
         if allowance.outranked and added >= allowance.slots:
             array.builder = array.builder.adding(changes=(AwaitOffer(array.job.spec.pool),))
-        has_more = added == MAX_SLOTS_PER_RECONCILE or array.builder.facts.conflicts or (added and _avoided(array))
-        array.requeue(0.0 if has_more else placement.retry_seconds(array.view.job.waiting_jobs))
+        if added == MAX_SLOTS_PER_RECONCILE or array.builder.facts.conflicts or (added and _avoided(array)):
+            array.requeue()
+        else:
+            array.wait("Capacity")
     array.builder = array.builder.requeue_at(_backoff_end(array))
 
 
@@ -74,7 +79,7 @@ def _place_first(array: ArrayState) -> None:
     array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved
     if result.reserved and array.view.job.outranked:
         array.builder = before.adding(changes=(AwaitOffer(array.job.spec.pool),))
-        array.requeue(placement.RETRY_SECONDS)
+        array.wait("Capacity")
         return
     array.builder = changed(result, effects=before.effects, facts=before.facts).requeue_at(before.next_reconcile)
     for allocation in result.reserved:
@@ -116,7 +121,7 @@ def _place_more(array: ArrayState, limit: int) -> None:
         request = further_slot_request(request)
         for _ in range(limit):
             number = array.ledger.counts.last_slot + 1
-            identity, seed = launches.identity(builder, number), builder.facts.seed + number
+            identity, seed = launches.identity(builder, number), seed_of(job.ref, number)
             result = schedule([Ask(request, identity)], view.fleet, provisioner, seed=seed)
             if isinstance(result, NoFit):
                 break

@@ -12,8 +12,9 @@ from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, Sl
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.workloads.task_ledger import TaskLedger
 from rmctl.resources.canonical_json import fingerprint
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, WaitReason
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.task_rows import SLOT_KEY, Slot
@@ -92,8 +93,11 @@ class ArrayState:
         """Stop an instance whose slot no longer exists."""
         self._commands[RUN_TASKS, instance.node].append(SlotCommand(instance.id))
 
-    def requeue(self, seconds: float = 0.0) -> None:
-        self.builder = self.builder.requeue_at(self.builder.now + seconds)
+    def requeue(self) -> None:
+        self.builder = self.builder.requeue_at(self.builder.now)
+
+    def wait(self, reason: WaitReason, *on: Ref) -> None:
+        self.builder = self.builder.waiting(reason, *on)
 
     def effects(self) -> list[Effect]:
         """Combine the commands into at most two effects per node."""

@@ -21,7 +21,6 @@ from rmctl.controllers.kinds.job.ranks import (
 from rmctl.controllers.kinds.job.restart_policy import mark_failed, recent_restarts, restart_limit, without_verdict
 from rmctl.controllers.workloads.expansion import run_fingerprint
 from rmctl.placement import NodeView
-from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobStatus, TakenFrom, Verdict
 from rmctl.resources.kinds.job_gang import GangStage
 from rmctl.resources.model import updated
@@ -166,7 +165,7 @@ def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.view.node(allocation.node).silent:
         return builder
     message = f"is prepared on {allocation.node} and is waiting for {messages.display_name(late)} to be prepared"
-    return builder.report(condition("Ready", False, "WaitingForGang", message), placed_on=allocation.node)
+    return builder.holding("Gang", message, node=allocation.node)
 
 
 def _is_prepared(builder: DecisionBuilder) -> bool:

@@ -20,7 +20,6 @@ from rmctl.controllers.workloads.expansion import INSTANCE_FINALIZER
 from rmctl.placement import FleetView, Request
 from rmctl.placement.nomination import fits_when_empty
 from rmctl.resources.commands import Name, quoted
-from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
@@ -92,7 +91,7 @@ def _wait(builder: DecisionBuilder, message: str, *, may_hold: bool) -> Decision
         builder.releasing_allocations().without_instance().with_status(phase="pending", node=node, waiting_since=None)
     )
     placed_on = None if node is None else f"{node}, capacity held for the next start"
-    return waiting.report(condition("Ready", False, "WaitingForGang", message), placed_on=placed_on)
+    return waiting.holding("Gang", message, node=placed_on)
 
 
 def _with_original_age(builder: DecisionBuilder) -> DecisionBuilder:

@@ -35,15 +35,17 @@ from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
 
-RETRY_SECONDS = 5.0
-"""How often a move that is not yet allowed to proceed looks for a target, or rechecks its current target."""
+CLOSE_SECONDS = 5.0
+"""How long an update's move stays in the status after it has ended, which also spaces the update's attempts."""
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
@@ -117,8 +119,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the move to the conditions, and reconcile again when its phase times out."""
     move = builder.status.move
     if move is None or move.is_finished:  # an update's move has no migration to enqueue the job for cleanup
-        unclosed = move is not None and move.is_replacement
-        return builder.requeue_at(builder.now + RETRY_SECONDS) if unclosed else builder
+        closes_at = move.steps[-1].started_at + CLOSE_SECONDS if move is not None and move.is_replacement else None
+        return builder.requeue_at(next_after(builder.now, [closes_at]))
     destination = f" to {move.target_node}" if move.target_node else ""
     detail = f": {move.reason}" if move.reason else ""
     reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
@@ -132,11 +134,13 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     conditions = [
         existing if builder.outdated else _as_moving(existing, progress) for existing in builder.status.conditions
     ]
-    deadline = move.steps[-1].deadline
-    return builder.with_status(conditions=(*conditions, moving)).requeue_at(
-        None if move_phases.has_had_turn(move.phase) else builder.now + RETRY_SECONDS,
-        deadline if deadline is not None and deadline > builder.now else None,
-    )
+    builder, deadline = builder.with_status(conditions=(*conditions, moving)), move.steps[-1].deadline
+    if move_phases.has_had_turn(move.phase):
+        return builder.requeue_at(next_after(builder.now, [deadline]))
+    nodes = (Ref("node", move.target_node or ""), Ref("drain", builder.status.node or ""))
+    peers = (peer.ref for peer in colocation.colocated_jobs(builder))
+    on = (Ref("pool", builder.job.spec.pool), *(ref for ref in nodes if ref.name), *peers)
+    return builder.waiting("Capacity" if move.phase == "placing" else "Moving", *on, until=deadline)
 
 
 def _as_moving(ready: Condition, progress: str) -> Condition:
@@ -204,9 +208,8 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         return builder
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
-    if move.phase == "startingTarget" and (reason := _describe_replica_wait(builder, move)):
-        waiting = builder.requeue_at(builder.now + shared_node.RECHECK_SECONDS)
-        return move_record.with_fields(waiting, reason=reason)
+    if move.phase == "startingTarget" and (waiting := _wait_for_replica(builder, move)):
+        return waiting
     machine = builder.view.node(move.target_node or "").machine
     if machine:
         return move_record.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
@@ -214,13 +217,15 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     return move_record.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
 
 
-def _describe_replica_wait(builder: DecisionBuilder, move: Move) -> str:
-    """Return which job of the replica must stop or become ready before the target may start, or an empty string."""
+def _wait_for_replica(builder: DecisionBuilder, move: Move) -> DecisionBuilder | None:
+    """Wait for the job of the replica that must stop or become ready before the target may start, if any."""
     node = move.target_node or ""
     if straggler := shared_node.find_straggler(builder, node):
-        return straggler.describe()
-    awaited = replica_restart.find_awaited(builder, node) if move.strategy == "stopThenStart" else None
-    return "" if awaited is None else replica_restart.describe(awaited)
+        return move_record.with_fields(builder.waiting("Straggler", *straggler.refs), reason=straggler.describe())
+    if move.strategy != "stopThenStart" or (awaited := replica_restart.find_awaited(builder, node)) is None:
+        return None
+    waiting = replica_restart.wait_on(builder, node, awaited)
+    return move_record.with_fields(waiting, reason=replica_restart.describe(awaited))
 
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:
@@ -359,7 +364,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     commands = move_phases.commands_for(
         move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
     )
-    if "begin" in commands and _describe_replica_wait(builder, move):
+    if "begin" in commands and _wait_for_replica(builder, move):
         commands -= {"begin"}
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):

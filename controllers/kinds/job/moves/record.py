@@ -152,10 +152,9 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
             return None
 
 
-def has_exceeded_placing_timeout(builder: DecisionBuilder) -> bool:
-    """Return True if the current phase has lasted at least as long as the `placing` timeout."""
-    limit = _timeout_seconds(builder, "placing")
-    return limit is not None and builder.now >= current_move(builder).steps[-1].started_at + limit
+def placing_deadline(builder: DecisionBuilder) -> float:
+    """Return when the current phase will have lasted as long as the `placing` timeout."""
+    return current_move(builder).steps[-1].started_at + (_timeout_seconds(builder, "placing") or 0.0)
 
 
 def disruption_of(builder: DecisionBuilder) -> Disruption:

@@ -119,10 +119,12 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
             excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=MOVING_AWAY
         )
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
-    if verdict.reason == "LastReady" and not is_starting and move_record.has_exceeded_placing_timeout(builder):
+    if verdict.reason == "LastReady" and not is_starting and builder.now >= move_record.placing_deadline(builder):
         return move_record.end(builder, "aborted", reason)
     builder = builder if move.phase == "pending" else move_record.start_over(builder)
-    return move_record.with_fields(permits.wait(builder, "move", verdict), reason=f"is waiting: {reason}")
+    until = move_record.placing_deadline(builder) if verdict.reason == "LastReady" else None
+    waiting = permits.wait(builder, "move", verdict).waiting(verdict.reason, until=until)
+    return move_record.with_fields(waiting, reason=f"is waiting: {reason}")
 
 
 def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | str:

@@ -14,13 +14,16 @@ from rmctl.api.http.memo import Memo
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
 from rmctl.controllers.admission import expanded_jobs
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.resources.names import Ref
 from rmctl.store import queue, referrers, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.draft import Draft, has_new_spec
+from rmctl.store.draft import Draft
 from rmctl.store.resource_rows import verified
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, ApiServer, a_document, serving
+from tests.support.previews import read_fleet
 from tests.support.stores import bypass_writer
 
 
@@ -72,15 +75,19 @@ def test_an_invalid_count_is_a_validation_error(served):
     assert (response.status_code, response.json()["details"]["causes"][0]["field"]) == (422, "spec.jobs[0].count")
 
 
-def test_writes_proceed_while_a_plan_is_running():
+def test_writes_proceed_while_a_plan_is_running(monkeypatch):
     planning, written = threading.Event(), threading.Event()
 
-    def plan(*_arguments: Any) -> tuple[()]:
+    def settle(_sandbox: Sandbox) -> None:
         planning.set()
         written.wait()
-        return ()
 
-    with serving(plan=plan) as served:
+    def copy_fleet() -> Fleet:
+        with served.store.read() as tx:
+            return read_fleet(served.store, tx)
+
+    monkeypatch.setattr(Sandbox, "settle", settle)
+    with serving(copy_fleet=copy_fleet) as served:
         served.put_pool()
         body = {"documents": [a_document()]}
         planner = threading.Thread(target=lambda: served.client.post(f"{API}/plan", json=body))
@@ -179,7 +186,6 @@ def test_a_draft_reads_its_own_writes_like_a_real_transaction_and_stores_nothing
     with served.store.read() as snapshot:
         draft = Draft(snapshot, lambda: "uid", lambda: None)
         drafted = write(draft)
-        assert [has_new_spec(draft, ref) for ref in (unchanged, changed, new)] == [False, True, True]
     assert served.store.write(observe) == before
     assert served.store.write(write) == drafted != before
 

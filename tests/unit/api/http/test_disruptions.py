@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,7 @@ import pytest
 
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.fleet.volume_upgrade import create_existing_volumes
-from rmctl.controllers.planning.bundle_change import fleet_after
-from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.overlap_preview import find_crowded
-from rmctl.controllers.planning.preview import preview
 from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import BundleStatus
@@ -22,8 +20,9 @@ from rmctl.resources.kinds.job import Clock, Deferral, JobStatus, Permit
 from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.kinds.replica_data import ReplicaData
 from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Driver, Instance, Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store import resources
+from rmctl.store import nodes, resources
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -59,21 +58,33 @@ class Site:
                     tx, Ref("node", name), {"pool": "local"}, labels=DRIVERS, status=NodeStatus(phase="running")
                 )
                 ledger.set_capacity(tx, name, "local", {"vcpu": (1000, 1000)})
+                inventory = Inventory(1000, 1, 1024, name, drivers=(Driver("process"), Driver("container")))
+                nodes.put_facts(tx, NodeFacts(name, "boot", inventory, tx.now, connected=True))
             bundle = resources.get(tx, Ref("bundle", "w", "default"))
             for expanded, node in zip(expand("w", bundle.spec, {}), on, strict=True):
                 ready = (condition("Ready", True, "Running", f"runs on {node}"),)
                 status = JobStatus(
                     phase="running",
                     node=node,
-                    instance_id="i",
+                    instance_id=(instance := f"uid-{node}.1.1"),
+                    run_generation=1,
+                    attempt=1,
+                    ever_ran=True,
                     run_fingerprint=run_fingerprint(expanded.spec),
                     conditions=ready,
                 )
                 ref = Ref("job", expanded.key.wire, "default")
                 job = resources.create(
-                    tx, ref, expanded.document, labels=expanded.labels, owner=bundle.uid, status=status
+                    tx,
+                    ref,
+                    expanded.document,
+                    labels=expanded.labels,
+                    owner=bundle.uid,
+                    status=status,
+                    uid=f"uid-{node}",
                 )
-                ledger.reserve(tx, Allocation(job.uid, job.uid, ref, "i", "local", node, 1000))
+                ledger.reserve(tx, Allocation(instance, job.uid, ref, instance, "local", node, 1000))
+                nodes.put_instance(tx, Instance(job.uid, instance, "primary", node, 1, "ready", at=tx.now))
 
         self.served.store.write(write)
 
@@ -120,11 +131,8 @@ def drain_outcomes(previewed: Any) -> list[tuple[str | None, bool, str]]:
 def site(tmp_path: Path) -> Iterator[Site]:
     with serving(
         secrets=SecretFiles(tmp_path, lambda: "a-key-of-the-tests"),
-        preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, site.fleet()),
-        copy_fleet=lambda: site.fleet().copy_view(),
-        scratch=lambda tx, bundles, view: fleet_after(tx, bundles, site.fleet(), view),
+        copy_fleet=lambda: site.fleet(),
         find_crowded=lambda tx, change: find_crowded(tx, change, site.fleet()),
-        plan=lambda tx, bundle, traced, planned: preview(tx, bundle, site.fleet(), planned, traced=traced),
     ) as served:
         site = Site(served)
         yield site
@@ -173,6 +181,8 @@ def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(si
     site.run(a_job_entry(count=2), "ab", free="c")
     assert site.drain("a", **FORCE)["warnings"] == []
     site.set_status("web-2", conditions=())
+    unready = Instance("uid-b", "uid-b.1.1", "primary", "b", 1, "running")
+    site.served.store.write(lambda tx: nodes.put_instance(tx, replace(unready, at=tx.now)))
     reason = "it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed anyway"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     forced = site.drain("a", **FORCE)

@@ -8,7 +8,7 @@ import pytest
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.job import next_steps
-from rmctl.controllers.planning.preview import Explanation
+from rmctl.controllers.planning.explanation import Explanation
 from rmctl.controllers.registry import WATCHES
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition

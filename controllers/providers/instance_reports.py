@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rmctl.api.agents import slots
+from rmctl.controllers.providers import slot_reports
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.resource_usage import Consumption
@@ -40,7 +40,7 @@ def check_ownership(tx: Tx, node: str, uid: str, instance: str) -> Ownership:
 
 def ownership_of(tx: Tx, instance: Instance) -> Ownership:
     """Like `check_ownership`, for a reported instance. A slot is found without scanning its array's other slots."""
-    if slots.slot_of(tx, instance) is not None:
+    if slot_reports.slot_of(tx, instance) is not None:
         return Ownership(nodes.find_instance(tx, instance.uid, instance.id), ours=True, claimed=True)
     return check_ownership(tx, instance.node, instance.uid, instance.id)
 
@@ -69,10 +69,10 @@ def _add_consumption(tx: Tx, instance: Instance) -> None:
 
 def put_instance(tx: Tx, instance: Instance, progress: SlotProgress | None = None) -> None:
     """Store the instance and enqueue its job. An exit also enqueues the node, since it may indicate a node failure."""
-    slot = slots.slot_of(tx, instance)
+    slot = slot_reports.slot_of(tx, instance)
     nodes.put_instance(tx, instance, trim=slot is None)  # an array is trimmed when its slots are released
     if slot is not None:
-        slots.store_change(tx, slot, instance, progress)
+        slot_reports.store_change(tx, slot, instance, progress)
     job_exists = slot is not None or enqueue_job(
         tx, instance.uid, START_RESULT_WAIT_SECONDS if instance.alive and _awaits_start_result(tx, instance) else 0.0
     )

@@ -1,0 +1,63 @@
+"""Formats the result of `rmctl plan --lose`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import safe
+from rmctl.cli.views.wire import Document
+from rmctl.resources.durations import format_duration
+from rmctl.resources.quantities import format_price
+from rmctl.resources.records.messages import abridged
+
+MAX_NAMED = 8
+OUTCOMES = {"down": "stays down", "idle": "-"}
+
+
+def loss_lines(loss: Document) -> Iterator[str]:
+    jobs = loss["jobs"]
+    if jobs:
+        yield from table_lines([("JOB", "BACK AFTER", "ON"), *map(_cells, jobs)])
+    else:
+        yield safe(f"no jobs are running on {abridged(loss['nodes'], MAX_NAMED)}")
+    if loss["outages"]:
+        yield safe(f"left without a ready job: {abridged(loss['outages'], MAX_NAMED)}")
+    for volume in loss["volumes"]:
+        age = volume.get("lastBackupAgeSeconds")
+        backup = "it has no backup" if age is None else f"its last backup is {format_duration(age)} old"
+        yield safe(f"{_qualified('volume/' + volume['name'], volume)} is on {volume['node']}; {backup}")
+    if loss["launches"]:
+        yield _describe_launches(loss["launches"])
+    if advised := next((job for job in jobs if job.get("wouldFit")), None):
+        yield safe(f"{_qualified(advised['job'], advised)} would fit if")
+        yield from (safe(f"  {number}. {text}") for number, text in enumerate(advised["wouldFit"], 1))
+    yield _describe_assumptions(loss["assumptions"], len(loss["nodes"]))
+
+
+def _cells(job: Document) -> tuple[str, str, str]:
+    name = _qualified(job["job"], job)
+    if job["outcome"] != "back":
+        return name, OUTCOMES.get(job["outcome"], "unknown"), job.get("reason", "")
+    notes = ["spare"] * job["spare"] + ["without its latest data"] * bool(job["volumes"])
+    return name, format_duration(job["backAfterSeconds"]), job["target"] + (f" ({', '.join(notes)})" if notes else "")
+
+
+def _qualified(name: str, owner: Document) -> str:
+    return name if owner["project"] == "default" else f"{name} (project {owner['project']})"
+
+
+def _describe_launches(launches: Sequence[Document]) -> str:
+    prices = [launch["pricePerHour"] for launch in launches]
+    price = format_price(round(sum(filter(None, prices)), 4)) if any(prices) else "price unknown"
+    unpriced = f" plus {prices.count(None)} without a price" if any(prices) and None in prices else ""
+    spares = sum(launch["spare"] for launch in launches)
+    replacing = f"; {spares} {'replaces a spare' if spares == 1 else 'replace spares'}" if spares else ""
+    return f"launches: {len(launches)} instance{'s' * (len(launches) > 1)}, {price}{unpriced}{replacing}"
+
+
+def _describe_assumptions(assumptions: Document, nodes: int) -> str:
+    lost = format_duration(assumptions["lostSeconds"])
+    boot = " or ".join(map(format_duration, assumptions["bootSeconds"]))
+    launches = f", {boot} to boot, instances in stock" if boot else ""
+    return f"Assumes {lost} to declare the node{'s' * (nodes > 1)} lost{launches} and no image pulls."

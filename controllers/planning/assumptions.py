@@ -1,0 +1,220 @@
+"""Stands in for agents and cloud providers in a sandbox, by assuming that every effect succeeds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+
+from rmctl.controllers.cloud.instance_description import planned_devices
+from rmctl.controllers.cloud.provider_requests import CHECK, RUN
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.messages import missing_secret
+from rmctl.controllers.planning.launch_preview import Launches
+from rmctl.controllers.providers.agent_driver import BEGIN, PREPARE, START, STOP
+from rmctl.controllers.providers.instance_reports import check_ownership, put_newer
+from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop
+from rmctl.controllers.providers.volume_commands import COPY_EFFECTS
+from rmctl.placement.request import DRIVER_PREFIX
+from rmctl.resources.durations import HOUR
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref
+from rmctl.resources.records import copy_requests
+from rmctl.resources.records.agent_report import Driver, Instance, Inventory, NodeFacts
+from rmctl.resources.records.copies import CopyRef, CopyReport, Snapshot
+from rmctl.resources.records.copy_requests import BackUp, FillCopy, RemoveCopy, SetCopy
+from rmctl.resources.records.effect import CANCELLED, Applied, ApplyResult, Deferred, EffectRecord, Rejected
+from rmctl.resources.records.machine import PLANNED
+from rmctl.resources.values import changed
+from rmctl.store import effects, nodes, queue, resources
+from rmctl.store.auth import secrets
+from rmctl.store.capacity import volumes
+from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import epochs
+
+NEVER_SECONDS = 1000 * HOUR
+CLAIM_BATCH_SIZE = 256
+UNANSWERED = Deferred("", NEVER_SECONDS)
+
+
+class Assumptions:
+    """A start takes as long as the job's last one, a launch takes its tier's lead time, and the rest takes no time.
+
+    Nodes that are silent or lost stay so. No job ends unless it is stopped.
+    """
+
+    def __init__(self, fleet: Fleet, launches: Launches) -> None:
+        self._fleet, self._launches = fleet, launches
+        self.dead = {name for name, node in fleet.nodes.by_name.items() if node.status.phase in ("silent", "lost")}
+        self.lost_zones: set[str] = set()
+        self.lost_tiers: set[str] = set()
+        self.boot_seconds: set[float] = set()
+        """The boot times that have been assumed."""
+        self._start_seconds: dict[str, float] = {}
+        self._agenda: list[tuple[float, int, Callable[[Tx], None]]] = []
+        self._sequence = count()
+
+    @property
+    def next_at(self) -> float | None:
+        return self._agenda[0][0] if self._agenda else None
+
+    def begin(self, tx: Tx) -> None:
+        nodes.assume_heartbeats(tx, tx.now + NEVER_SECONDS, except_on=self.dead)
+        for node in self._fleet.nodes.by_name.values():
+            if (machine := node.status.machine) and node.status.phase == "booting" and not machine.problem:
+                self._boot_after(tx, node, machine.ordered_at)
+
+    def silence(self, tx: Tx, names: list[str]) -> None:
+        for name in names:
+            if name not in self.dead and (facts := nodes.facts(tx, name)) is not None:
+                nodes.put_facts(tx, replace(facts, last_heartbeat=tx.now, connected=False))
+        self.dead.update(names)
+        for name in sorted(self.dead):
+            queue.enqueue(tx, Ref("node", name))
+
+    def meet(self, job: Job, now: float) -> None:
+        """Note how long a job took to start, before a reconcile clears that, and finish a stop that is in progress."""
+        if job.uid not in self._start_seconds:
+            started, ready = job.status.started_at, job.status.ready_at
+            self._start_seconds[job.uid] = max(ready - started, 0.0) if started and ready else 0.0
+            if job.status.phase == "stopping" and job.status.instance_id:
+                self._at(now, partial(self._exit, uid=job.uid, instance=job.status.instance_id))
+
+    def act(self, tx: Tx) -> bool:
+        """Respond to the due effects and send the due reports. Returns True if there were any."""
+        acted = False
+        while self._agenda and self._agenda[0][0] <= tx.now:
+            heappop(self._agenda)[2](tx)
+            acted = True
+        for provider in (effects.AGENTS, *sorted(self._fleet.scheduling.clouds)):
+            for claim in effects.claim(tx, provider, limit=CLAIM_BATCH_SIZE, token=tx.new_uuid):
+                effects.record_result(tx, claim, self._respond(tx, claim.record))
+                resources.enqueue_by_uid(tx, claim.record.uid)
+                acted = True
+        return acted
+
+    def _respond(self, tx: Tx, effect: EffectRecord) -> ApplyResult:
+        if effect.cancelled:
+            return Rejected(effects.UNWANTED, CANCELLED)
+        if effect.kind == RUN:
+            return self._launch(tx, self._fleet.nodes.by_name[effect.owner.name])
+        if effect.provider != effects.AGENTS:
+            return UNANSWERED if effect.kind == CHECK else Applied(effect.key)
+        node = self._fleet.nodes.by_name.get(effect.target)
+        is_booting = node is not None and node.spec.instance is not None and nodes.facts(tx, node.name) is None
+        if effect.target in self.dead or is_booting or effect.kind == START_SLOTS:  # a slot only has to hold capacity
+            return UNANSWERED
+        if effect.kind in COPY_EFFECTS:
+            return _change_copy(tx, effect)
+        if effect.kind in (START, PREPARE):
+            return self._start(tx, effect)
+        if effect.kind == BEGIN:
+            self._run(tx, effect.uid, effect.request["instance"])
+        elif effect.kind == STOP or is_stop(effect):
+            for instance in instances_of(effect) or [effect.request["instance"]]:
+                self._exit(tx, effect.uid, instance)
+        return Applied(effect.key)
+
+    def _start(self, tx: Tx, effect: EffectRecord) -> ApplyResult:
+        request, job = effect.request, resources.by_uid(tx, effect.uid)
+        assert isinstance(job, Job)
+        for path, key in job.spec.secret_keys():
+            if not secrets.contains(tx, job.project, key.secret, key.key):
+                return Deferred(missing_secret(path, job.project, key.secret, key.key), NEVER_SECONDS)
+        for mount in request.get("mounts", {}).values():
+            copy = CopyRef(mount["name"], job.project, mount["volume"], mount["id"])
+            volumes.put_report(
+                tx, effect.target, effect.owner._replace(kind="volume", name=copy.volume), CopyReport(copy)
+            )
+        fields = (job.uid, request["instance"], request["instanceKey"], effect.target, request["attempt"])
+        offer = "assumed" if request.get("takesOver") else None
+        _report(
+            tx,
+            Instance(
+                *fields, "prepared", ports=job.spec.requirements.host_ports, at=tx.now, job=job.name, handover=offer
+            ),
+        )
+        if effect.kind == START:
+            self._run(tx, job.uid, request["instance"])
+        return Applied(request["instance"])
+
+    def _run(self, tx: Tx, uid: str, instance: str) -> None:
+        ready_at = tx.now + self._start_seconds.get(uid, 0.0)
+        self._update(tx, uid, instance, state="running", started_at=tx.now)
+        become_ready = partial(self._update, uid=uid, instance=instance, state="ready", ready_at=ready_at)
+        if ready_at > tx.now:
+            self._at(ready_at, become_ready)
+        else:
+            become_ready(tx)
+
+    def _exit(self, tx: Tx, uid: str, instance: str) -> None:
+        self._update(tx, uid, instance, state="exited", signal=15, cause="stopped")
+
+    def _update(self, tx: Tx, uid: str, instance: str, **fields: object) -> None:
+        row = nodes.find_instance(tx, uid, instance)
+        if row is not None and row.node not in self.dead:
+            _report(tx, changed(row, at=tx.now, **fields))
+
+    def _launch(self, tx: Tx, node: Node) -> ApplyResult:
+        if node.spec.zone in self.lost_zones or node.spec.tier in self.lost_tiers:
+            return Rejected("assumed to be lost", "NO_CAPACITY")
+        if machine := self._launches.requested.get(node.name):
+            self._launches[node.name] = machine
+        self._boot_after(tx, node, tx.now)
+        return Applied(f"instance-of-{node.name}")
+
+    def _boot_after(self, tx: Tx, node: Node, launched_at: float) -> None:
+        pool = resources.by_name(tx, Pool, node.spec.pool)
+        if pool is not None and (tier := pool.spec.tier(node.spec.tier or "")) is not None:
+            self.boot_seconds.add(tier.lead_seconds)
+            self._at(launched_at + tier.lead_seconds, partial(self._boot, node=node))
+
+    def _boot(self, tx: Tx, node: Node) -> None:
+        if node.name in self.dead or node.name not in self._fleet.nodes.by_name or node.spec.instance is None:
+            return
+        shape = node.spec.instance.shape
+        inventory = Inventory(
+            int(shape.total_capacity * 1000),
+            shape.total_cores,
+            shape.memory_mib,
+            address=node.name,
+            zone=node.spec.zone or "",
+            devices=tuple(replace(gpu, id=gpu.id.removeprefix(PLANNED)) for gpu in planned_devices(shape)),
+            drivers=tuple(
+                Driver(key.removeprefix(DRIVER_PREFIX)) for key in node.labels if key.startswith(DRIVER_PREFIX)
+            ),
+        )
+        facts = NodeFacts(node.name, "assumed", inventory, tx.now + NEVER_SECONDS, connected=True, reports_copies=True)
+        nodes.put_facts(tx, replace(facts, epoch=epochs.get(tx).number))
+        effects.make_due(tx, node.name)
+        queue.enqueue(tx, node.ref)
+
+    def _at(self, time: float, action: Callable[[Tx], None]) -> None:
+        heappush(self._agenda, (time, next(self._sequence), action))
+
+
+def _report(tx: Tx, instance: Instance) -> None:
+    ownership = check_ownership(tx, instance.node, instance.uid, instance.id)
+    if ownership.ours:
+        put_newer(tx, instance, ownership.known)
+
+
+def _change_copy(tx: Tx, effect: EffectRecord) -> ApplyResult:
+    request, snapshot = copy_requests.parse(effect.request), ""
+    match request:
+        case FillCopy(snapshot=snapshot):
+            report = CopyReport(request.copy, "filled" if request.final or snapshot else "filling", opened=False)
+            volumes.put_report(tx, effect.target, effect.owner, report)
+        case SetCopy():
+            volumes.put_report(
+                tx, effect.target, effect.owner, CopyReport(request.copy, request.state, request.state == "current")
+            )
+        case RemoveCopy():
+            volumes.drop_report(tx, effect.target, request.copy.name)
+        case _:
+            assert isinstance(request, BackUp)
+    return Applied(Snapshot(snapshot or effect.key, tx.now, 0, "files", "").encode())

@@ -1,0 +1,111 @@
+"""Explains why a job is pending, and what would make it fit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.job.conversions import placement_request
+from rmctl.controllers.kinds.job.view import JobView, Sibling
+from rmctl.controllers.planning.queue_position import describe_holds, describe_position, suggest_backfill
+from rmctl.controllers.scheduling.backlog import is_unschedulable
+from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
+from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.scheduling.schedule import Ask, schedule
+from rmctl.placement import FleetView, Placed, PoolPolicy, Request, place
+from rmctl.placement.explain.suggestions import Suggestion, would_fit
+from rmctl.placement.explain.trace import Trace, trace_of
+from rmctl.placement.filters import Rejection
+from rmctl.placement.gang import book_member
+from rmctl.placement.usage import demand_of
+from rmctl.resources.commands import command
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool import Pool
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """Why a job can or cannot be placed.
+
+    `nodes` pairs each node with the reasons it was rejected or, if there are none, with its verdict. `would_fit` lists
+    changes that would make the job schedulable, each verified by a trial placement.
+    """
+
+    message: str
+    nodes: tuple[tuple[str, str], ...]
+    would_fit: tuple[Suggestion, ...]
+    command: str | None = None
+    """The first command suggested in `would_fit`."""
+    rejections: tuple[Rejection, ...] = ()
+    """The rejected nodes, each with the first filter that rejected it."""
+    position: str = ""
+    """For a queued job, its position in the queue and what it is waiting for."""
+
+
+def explain(reader: FleetReader, job: Job) -> Explanation | None:
+    """Run the placer for this job as if it had no allocations. Returns None if its pool does not exist."""
+    with reader.planning() as fleet:
+        pool = reader.by_name(Pool, job.spec.pool)
+        if pool is None:
+            return None
+        view = fleet.view.copy()
+        for allocation in reader.allocations(uid=job.uid):
+            view.drop_claim(allocation.id)
+        request = request_of(job, reader.bundle_jobs(job.spec.bundle, job.project), view, reader.now)
+        backlog = fleet.backlog(pool.name)
+        position, turn = describe_position(backlog, job, request, reader.now), backlog.turn(job, reader.now)
+    if turn is not None and not job.spec.node_service:
+        demand = demand_of([request] * (job.spec.gang_size or 1))
+        if too_large := turn.find_too_large(demand):
+            return Explanation(too_large.message, (), (), command("edit", job.belongs_to))
+        if position and turn.exceeded_limit(request, demand, view):
+            return Explanation(position, (), (), position=position)
+        for claim in () if is_unschedulable(job) else turn.held_claims():
+            view.put_claim(claim)
+    provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(
+        job, job.status, reader.now
+    )
+    policy = provisioner.policy
+    missing = 1 + (_book_other_members(reader, job, view, policy) if job.spec.gang_size else 0)
+    request, result, *_ = schedule([Ask(request, "planned")], view, provisioner, ranked=None)
+    job_trace = trace_of(result, request, view, policy)
+    backfill = suggest_backfill(reader, job, pool, request, view, policy)
+    if position and turn is not None:
+        nodes = _nodes(job_trace, describe_holds(turn, request))
+        return Explanation(job_trace.message, nodes, backfill, None, result.rejections, position)
+    suggestions = (*backfill, *would_fit(request, view, policy, size=missing))
+    first_step = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
+    return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, first_step, result.rejections)
+
+
+def advice_of(suggestions: Sequence[Suggestion]) -> tuple[str, ...]:
+    return tuple(f"{fix.text}: {fix.command}" if fix.command else fix.text for fix in suggestions)
+
+
+def request_of(job: Job, bundle: Sequence[Job], view: FleetView, now: float) -> Request:
+    """Build the request that the job's reconcile would. `bundle` holds all jobs of its bundle."""
+    siblings = tuple(Sibling(other.ref, SiblingSpec.of(other)) for other in bundle if other.uid != job.uid)
+    return placement_request(job, job.status, JobView(siblings=siblings), view, now=now)
+
+
+def _book_other_members(reader: FleetReader, job: Job, view: FleetView, policy: PoolPolicy) -> int:
+    """Claim capacity for the job's fellow members that have no allocation yet, and return how many do not fit."""
+    missing, bundle = 0, reader.bundle_jobs(job.spec.bundle, job.project)
+    for member in bundle:
+        if member.uid != job.uid and member.spec.entry == job.spec.entry and not view.nodes_of(owner_of(member.ref)):
+            request = request_of(member, bundle, view, reader.now)
+            if isinstance(placed := place(request, view, policy).outcome, Placed):
+                book_member(view, request, placed, member.spec.rank)
+            else:
+                missing += 1
+    return missing
+
+
+def _nodes(job_trace: Trace, holds: dict[str, str]) -> tuple[tuple[str, str], ...]:
+    rows = []
+    for node in job_trace.nodes:
+        held = (holds[node.node],) if node.refusals and node.node in holds else ()
+        rows.append((node.node, "; ".join((*node.refusals, *held)) or node.verdict))
+    return tuple(rows)

@@ -1,0 +1,52 @@
+"""What has happened to each job in a sandbox: where it was placed, and when it was down."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store.notifications import Reserved, ResourceWritten
+
+
+@dataclass
+class JobHistory:
+    allocations: list[Allocation] = field(default_factory=list)
+    """Every allocation that the job was given, oldest first."""
+    placed_at: float | None = None
+    """When it was given the first of them."""
+    down_at: float | None = None
+    """When it first had no ready instance."""
+    ready_at: float | None = None
+    """When its latest instance became ready."""
+
+
+class JobHistories(defaultdict[Ref, JobHistory]):
+    def __init__(self, now: Callable[[], float]) -> None:
+        super().__init__(JobHistory)
+        self._now = now
+
+    def follow(self, notifications: Sequence[object]) -> None:
+        for notification in notifications:
+            match notification:
+                case Reserved(allocation=allocation):
+                    history = self[allocation.owner]
+                    history.allocations.append(allocation)
+                    history.placed_at = history.placed_at or self._now()
+                case ResourceWritten(resource=Job() as job, before=before):
+                    self._written(
+                        job, before.status.instance_id if isinstance(before, Job) and is_serving(before) else None
+                    )
+                case _:
+                    pass
+
+    def _written(self, job: Job, was_serving: str | None) -> None:
+        history = self[job.ref]
+        if is_serving(job) and job.status.instance_id != was_serving:
+            history.ready_at = self._now()
+        elif was_serving and not is_serving(job) and history.down_at is None:
+            history.down_at = self._now()

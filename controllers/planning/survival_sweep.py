@@ -1,0 +1,117 @@
+"""The background task that checks each pool's `survive` promise, and stores a changed verdict for its reconcile."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.survival import Case, Outcome, SurvivalCheck
+from rmctl.controllers.runtime.periodic import PeriodicTask
+from rmctl.resources.kinds.pool import Pool
+from rmctl.store import changes, resources
+from rmctl.store.capacity import survival
+from rmctl.store.capacity.survival import Verdict
+from rmctl.store.cluster import servers
+from rmctl.store.environment import Environment
+from rmctl.store.store import Store
+
+POLL_SECONDS = 1.0
+SLICE_SECONDS = 0.5
+"""How long one snapshot is used."""
+CPU_SHARE = 0.05
+MAX_AGE_SECONDS = 300.0
+"""Restart limits and launch backoffs expire without a change to the fleet view."""
+PLUGINS = "is not checked, because placement plugins do not run in the background; use `rmctl plan --lose`"
+
+
+@dataclass
+class _Sweep:
+    """`inputs` identifies the state at which the sweep began. `outcomes` may be left over from earlier sweeps."""
+
+    inputs: object = None
+    generation: object = None
+    began_at: float = 0.0
+    remaining: list[str] = field(default_factory=list)
+    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    claims: dict[str, object] = field(default_factory=dict)
+    """The claims on each case's nodes when it was last tested."""
+
+
+class SurvivalSweeper:
+    """Only the leader sweeps. A pool without a promise costs no query."""
+
+    def __init__(self, store: Store, environment: Environment, fleet: Fleet) -> None:
+        self._store, self._environment, self._fleet = store, environment, fleet
+        self._sweeps: dict[str, _Sweep] = {}
+        self._task = PeriodicTask(environment, "survival", self.step, POLL_SECONDS)
+
+    def start(self) -> None:
+        self._task.start()
+
+    def stop(self) -> None:
+        self._task.stop()
+
+    def step(self) -> float:
+        """Work on each pool for one slice, and return the pause that keeps the task within its share of a CPU."""
+        began = self._environment.monotonic()
+        self._sweeps = {pool: self._sweeps.get(pool) or _Sweep() for pool in self._fleet.promised_pools()}
+        for pool, sweep in self._sweeps.items():
+            if (verdict := self._advance(pool, sweep)) is not None:
+                self._store.write(partial(survival.put, pool=pool, verdict=verdict))
+        return max((self._environment.monotonic() - began) * (1 / CPU_SHARE - 1), POLL_SECONDS)
+
+    def _advance(self, name: str, sweep: _Sweep) -> Verdict | None:
+        """Return the verdict if it has changed."""
+        with self._fleet.planning():
+            view_revision = self._fleet.view.revision  # before the snapshot, so that no change is missed
+        with self._store.read() as tx:
+            pool, revision = resources.by_name(tx, Pool, name), changes.head(tx)
+            if pool is None or pool.spec.survive is None or not servers.is_leader(tx):
+                return None
+            stored = survival.find(tx, pool)
+            inputs = (view_revision, pool.uid, pool.generation, pool.status.tiers)
+            if (
+                stored
+                and not sweep.remaining
+                and inputs == sweep.inputs
+                and 0 <= tx.now - sweep.began_at < MAX_AGE_SECONDS
+            ):
+                return None
+            fleet = self._fleet.copy()
+            check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, pool)
+            cases = {case.name: case for case in check.cases()}
+            if sweep.generation != (pool.uid, pool.generation):
+                sweep.generation, sweep.outcomes, sweep.remaining = (pool.uid, pool.generation), {}, []
+            if not sweep.remaining:
+                sweep.inputs, sweep.began_at = inputs, tx.now
+                sweep.remaining = sorted(cases, key=lambda case: _urgency(sweep, fleet, cases[case]))[::-1]
+            if fleet.scheduling.plugins:
+                sweep.remaining = []
+                verdict = Verdict(promise=check.promise, reason="Plugins", message=PLUGINS)
+            else:
+                self._test(check, fleet, cases, sweep)
+                verdict = check.verdict(list(sweep.outcomes.values()), stored, revision)
+        is_known = verdict.holds is False or not sweep.remaining
+        return verdict if is_known and verdict != stored else None
+
+    def _test(self, check: SurvivalCheck, fleet: Fleet, cases: dict[str, Case], sweep: _Sweep) -> None:
+        deadline = self._environment.monotonic() + SLICE_SECONDS
+        sweep.outcomes = {name: outcome for name, outcome in sweep.outcomes.items() if name in cases}
+        sweep.claims = {name: claims for name, claims in sweep.claims.items() if name in cases}
+        while sweep.remaining and self._environment.monotonic() < deadline:
+            if (case := cases.get(sweep.remaining.pop())) is not None:
+                sweep.outcomes[case.name], sweep.claims[case.name] = check.test(case), _claims(fleet, case)
+            with self._fleet.planning():  # let a write finish, which would otherwise wait for the GIL at each statement
+                pass
+
+
+def _urgency(sweep: _Sweep, fleet: Fleet, case: Case) -> tuple[bool, bool]:
+    """Sort failing cases first, and then the changed ones."""
+    known = sweep.outcomes.get(case.name)
+    return known is None or not known.reason, sweep.claims.get(case.name) == _claims(fleet, case)
+
+
+def _claims(fleet: Fleet, case: Case) -> frozenset[str]:
+    return frozenset(claim for node in filter(None, map(fleet.view.node, case.nodes)) for claim in node.claims)

@@ -1,0 +1,306 @@
+"""Predicted losses and the `survive` promise, with all controllers, scripted agents and the local EC2 server."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.cli.views.losses import loss_lines
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
+from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
+from rmctl.resources.names import Ref, job_display_name
+from rmctl.store import changes
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, ElasticFleet, a_tier, elastic_fleet
+from tests.support.previews import run_previews, sandbox_of
+
+POOL = "pool/local"
+XLARGE = {"instanceType": "c6i.xlarge", "totalCapacity": 4, "totalCores": 4, "memoryMiB": 4096, "pricePerHour": 0.17}
+SPREAD = [{**FIXED, "packingStrategy": "spread"}]
+DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with elastic_fleet(tmp_path, clouds) as instance:
+        yield instance
+
+
+def set_up(fleet: ElasticFleet, nodes: int, vcpu: int = 4, zones: str = "", **pool: Any) -> None:
+    fleet.apply(POOL, a_pool(**pool))
+    for number in range(nodes):
+        fleet.join(f"n{number + 1}", vcpu, zone=zones[number % len(zones)] if zones else "")
+
+
+def run(fleet: ElasticFleet, name: str, vcpu: float = 1, *, requirements: Any = None, **entry: Any) -> None:
+    requirements = {"requiredCapacity": vcpu, **(requirements or {})}
+    fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements=requirements, **entry)))
+
+
+def nodes_of(fleet: ElasticFleet) -> dict[str, str | None]:
+    return {job_display_name(job.name): job.status.node for job in fleet.list("job")}
+
+
+def targets(loss: Any) -> dict[str, str | None]:
+    return {job["job"]: job.get("target") for job in loss["jobs"]}
+
+
+def lines(loss: Any) -> list[str]:
+    return [" ".join(line.split()) for line in loss_lines(loss)]
+
+
+def survives(fleet: ElasticFleet) -> Any:
+    SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet).step()
+    fleet.advance(1)
+    return fleet.condition(POOL, "Survives")
+
+
+def test_one_node_is_survived_two_leave_jobs_down_and_three_engage_the_brake(fleet: ElasticFleet) -> None:
+    set_up(fleet, 10, vcpu=12, tiers=SPREAD)
+    for name in "ab":
+        run(fleet, name, count=50)
+    assert set(Counter(nodes_of(fleet).values()).values()) == {10}
+    one, two, three = (fleet.lose(*(f"node/n{number + 1}" for number in range(lost))) for lost in (1, 2, 3))
+    assert Counter((job["outcome"], job["backAfterSeconds"]) for job in one["jobs"]) == {("back", 60): 10}
+    assert Counter(job["outcome"] for job in two["jobs"]) == {"back": 16, "down": 4}
+    braked = "the brake stops recovery while 3 of 10 nodes are silent"
+    braked += " (`brake.lostFraction: 0.3` in pool local would allow it)"
+    assert Counter(job["reason"] for job in three["jobs"]) == {braked: 30}
+    fleet.disconnect("n1")
+    fleet.advance(65, step=5)
+    assert targets(one).items() <= nodes_of(fleet).items()
+
+
+def test_the_largest_job_recovers_first(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, tiers=SPREAD)
+    run(fleet, "a")
+    run(fleet, "b", 3)
+    fleet.join("n2", 3)
+    fleet.join("n3", 1)
+    assert targets(fleet.lose("node/n1")) == {"a/primary/web": "n3", "b/primary/web": "n2"}
+
+
+def test_nodes_that_fail_together_recover_in_one_order(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2, zones="a", survive={"zones": 1})
+    run(fleet, "low", 3)
+    fleet.apply("bundle/high", a_bundle(a_job_entry(requirements={"requiredCapacity": 3}), priority=100))
+    fleet.join("n3", 4, zone="b")
+    predicted = targets(fleet.lose("zone=a"))
+    for node in ("n1", "n2"):
+        fleet.disconnect(node)
+        fleet.advance(4)
+    fleet.advance(60)
+    assert predicted == nodes_of(fleet) == {"high/primary/web": "n3", "low/primary/web": None}
+
+
+def test_the_brake_is_not_blamed_for_jobs_that_would_stay_down_anyway(fleet: ElasticFleet) -> None:
+    set_up(fleet, 4)
+    for name, entry in {"free": {}, "held": {"onDisconnect": "hold"}, "pinned": {"node": "n1"}}.items():
+        run(fleet, name, **entry)
+    for node in ("n2", "n3"):
+        fleet.disconnect(node)
+    fleet.advance(20, step=5)
+    advice = "including n2, n3 (if a node will not return, run `rmctl node lost NODE`)"
+    assert [job["reason"] for job in fleet.lose("node/n1")["jobs"]] == [
+        f"the brake stops recovery while 3 of 4 nodes are silent, {advice}",
+        "onDisconnect is hold",
+        "it is pinned to n1",
+    ]
+
+
+def test_an_array_is_shown_with_the_nodes_of_its_new_slots(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, vcpu=2)
+    run(fleet, "sweep", count=2, tasks={"total": 9})
+    fleet.join("n2", 1)
+    fleet.join("n3", 1)
+    assert lines(fleet.lose("node/n1"))[1] == "sweep/primary/web 1m n2, n3"
+
+
+def test_a_lowered_timeout_is_not_assumed_before_the_agent_knows_it(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2)
+    run(fleet, "a")
+    fleet.apply(POOL, {"disconnect": {"lostSeconds": 30}})
+    assert lines(fleet.lose("node/n1"))[1:] == [
+        "a/primary/web 1m n2",
+        "Assumes 1m to declare the node lost and no image pulls.",
+    ]
+
+
+def test_a_drain_preview_waits_for_a_peer_that_is_about_to_restart(fleet: ElasticFleet) -> None:
+    set_up(fleet, 3)
+    run(fleet, "a", count=2)
+    node = nodes_of(fleet)["a/primary/web"]
+    fleet.exit("job/a/primary/web-2", 1)
+    assert [job["fits"] for job in fleet.preview_drain(node)["jobs"]] == [True]
+
+
+@pytest.mark.parametrize("pin", [DATABASE, {"node": "n1"}], ids=["volume", "node"])
+def test_a_pinned_job_stays_up_when_a_drain_moves_a_job_whose_address_it_uses(fleet: ElasticFleet, pin: Any) -> None:
+    set_up(fleet, 1)
+    fleet.apply("bundle/a", a_bundle(a_job_entry(env={"API": "${job.api.address}"}, **pin), a_job_entry("api")))
+    fleet.join("n2")
+    assert targets(fleet.preview_drain("n1")) == {"a/primary/api": "n2", "a/primary/web": None}
+    fleet.write(lambda tx: drains.request(tx, "n1", {}))
+    fleet.advance(10)
+    assert (nodes_of(fleet), fleet.is_running()) == ({"a/primary/api": "n2", "a/primary/web": "n1"}, True)
+    assert (fleet.agents["n1"].starts[-1].attempt, fleet.get("job/a/primary/web").status.resuming) == (2, False)
+
+
+def test_a_plan_says_which_jobs_wait_for_the_canary(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2)
+    run(fleet, "a", count=2)
+    changed = a_bundle(a_job_entry(count=2, env={"V": "2"}), update={"canary": 1, "minReadySeconds": 1})
+    assert [job.waits_for for job in fleet.plan(a=changed)] == ["", "`rmctl promote bundle/a`"]
+
+
+@pytest.mark.parametrize("policy", ["replace", "stop"])
+def test_co_located_jobs_leave_a_lost_node_together(fleet: ElasticFleet, policy: str) -> None:
+    set_up(fleet, 1)
+    sidecar = a_job_entry("sidecar", coLocateWith=["web"], onDisconnect=policy)
+    fleet.apply("bundle/a", a_bundle(a_job_entry(), sidecar))
+    fleet.join("n2", 1)
+    fleet.join("n3", 2)
+    predicted = targets(fleet.lose("node/n1"))
+    fleet.disconnect("n1")
+    fleet.advance(65, step=5)
+    assert predicted == nodes_of(fleet) == {"a/primary/sidecar": "n3", "a/primary/web": "n3"}
+
+
+def test_jobs_that_cannot_recover_stay_down_with_their_reasons_and_are_not_covered(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, survive={"nodes": 1})
+    run(fleet, "db", **DATABASE)
+    run(fleet, "drop", requirements={"onRuntimeFailure": "drop"})
+    run(fleet, "hold", onDisconnect="hold")
+    fleet.join("n2", 4)
+    assert lines(fleet.lose("node/n1")) == [
+        "JOB BACK AFTER ON",
+        'db/primary/web stays down its volume "data" is on n1',
+        "drop/primary/web stays down lost with n1; onRuntimeFailure is drop",
+        "hold/primary/web stays down onDisconnect is hold",
+        "left without a ready job: db/web, drop/web, hold/web",
+        "volume/db/primary/web/data is on n1; it has no backup",
+        "Assumes 1m to declare the node lost and no image pulls.",
+    ]
+    assert survives(fleet) == ("HasCapacity", "would survive losing any node; 3 jobs are not covered")
+
+
+def test_a_loss_uses_the_spare_and_then_launches(fleet: ElasticFleet) -> None:
+    tier = a_tier("cloud", candidateInstanceTypes=[XLARGE])
+    set_up(fleet, 1, vcpu=8, tiers=[FIXED, tier], survive={"nodes": 1})
+    for name in ("enc", "mux"):
+        run(fleet, name, 4, requirements={"onRuntimeFailure": "preferSpare"})
+    shape = {"instanceType": "c6i.xlarge", "region": "eu-central-1"}
+    fleet.apply("spare-pool/local", {"pool": "local", "targetCount": 1, "shape": shape})
+    fleet.advance(BOOT_SECONDS + 2)
+    (spare,) = (node.name for node in fleet.list("node") if node.name != "n1")
+    assert lines(fleet.lose("node/n1")) == [
+        "JOB BACK AFTER ON",
+        f"enc/primary/web 1m {spare} (spare)",
+        "mux/primary/web 6m a new c6i.xlarge in tier cloud",
+        "launches: 2 instances, 0.34 per hour; 1 replaces a spare",
+        "Assumes 1m to declare the node lost, 5m to boot, instances in stock and no image pulls.",
+    ]
+    assert (survives(fleet)[0], len(fleet.cloud.instances)) == ("HasCapacity", 1)
+    fleet.apply(POOL, {"survive": {"nodes": 1, "launch": False}})
+    assert survives(fleet)[0] == "NoRoom"
+    assert set(targets(fleet.lose("node/n1", "tier=cloud")).values()) == {None}
+
+
+def test_the_promise_follows_the_jobs(fleet: ElasticFleet) -> None:
+    set_up(fleet, 3, survive={"nodes": 1})
+    assert fleet.condition(POOL, "Survives")[0] == "NotYet"
+    run(fleet, "a", count=8)
+    assert survives(fleet) == ("HasCapacity", "would survive losing any node")
+    run(fleet, "b")
+    message = "would not survive losing n1 (or 2 other nodes): 1 job would stay down. See `rmctl plan --lose node/n1`"
+    assert survives(fleet) == ("NoRoom", message)
+    assert fleet.condition(POOL)[1].endswith("`survive` is not met")
+    fleet.delete("bundle/b")
+    assert survives(fleet)[0] == "HasCapacity"
+    fleet.apply(POOL, {"survive": None})
+    assert survives(fleet) is None
+
+
+def test_the_default_brake_defeats_the_recovery_of_a_zone(fleet: ElasticFleet) -> None:
+    set_up(fleet, 9, zones="abc", tiers=SPREAD, survive={"zones": 1})
+    run(fleet, "a", count=18)
+    reason, message = survives(fleet)
+    assert (reason, "`brake.lostFraction: 0.4`" in message) == ("Braked", True)
+    fleet.apply(POOL, {"brake": {"lostFraction": 0.4}})
+    assert survives(fleet) == ("HasCapacity", "would survive losing any zone")
+    assert Counter(job["outcome"] for job in fleet.lose("zone=a")["jobs"]) == {"back": 6}
+    fleet.join("nowhere")
+    assert survives(fleet)[0] == "ZoneUnknown"
+
+
+def test_a_job_at_its_restart_limit_breaks_the_promise(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2, survive={"nodes": 1})
+    run(fleet, "a", requirements={"maxRestartsPerHour": 1})
+    fleet.exit("job/a/primary/web", 1)
+    fleet.wait(fleet.is_running, 10)
+    assert survives(fleet)[0] == "RestartLimit"
+    assert targets(fleet.lose(f"node/{nodes_of(fleet)['a/primary/web']}")) == {"a/primary/web": None}
+
+
+@pytest.mark.parametrize(
+    ("loss", "message"),
+    [
+        ("node/n9", 'node "n9" not found; nodes: n1, n2'),
+        ("zone=c", 'no node is in zone "c"; zones: a, b'),
+        ("tier=cloud", 'no node is in tier "cloud"; tiers: local'),
+    ],
+)
+def test_a_loss_that_matches_nothing_lists_what_would(fleet: ElasticFleet, loss: str, message: str) -> None:
+    set_up(fleet, 2, zones="ab")
+    with pytest.raises(NothingToLose) as raised:
+        fleet.lose("node/n1", loss)
+    assert str(raised.value) == message
+
+
+def test_a_preview_past_its_time_limit_says_what_it_knows(fleet: ElasticFleet) -> None:
+    set_up(fleet, 2)
+    run(fleet, "a")
+    outcomes = set()
+    for limit in count(1):
+        steps = count()
+        with sandbox_of(fleet.store, fleet.manager.fleet, has_time=lambda: next(steps) < limit) as sandbox:  # noqa: B023
+            loss = preview_loss(sandbox, [Loss("name", "n1")])
+        outcomes.add((loss["jobs"][0]["outcome"], loss.get("incomplete")))
+        if "incomplete" not in loss:
+            break
+    late = "the preview reached its time limit"
+    assert outcomes == {("unknown", late), ("back", late), ("back", None)}
+
+
+def test_a_planned_launch_changes_nothing(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier()]))
+
+    def state() -> Any:
+        with fleet.store.read() as tx:
+            return changes.head(tx), fleet.manager.reconciler.reconcile_count, dict(fleet.cloud.instances)
+
+    before, ref = state(), Ref("bundle", "a", "default")
+    with sandbox_of(fleet.store, fleet.manager.fleet, {ref: a_bundle(a_job_entry())}) as sandbox:
+        assert [job.outcome for job in run_previews(sandbox, ref)] == ["provision"]
+    assert state() == before
+
+
+def test_a_forced_drain_warns_that_a_boot_outlasts_its_timeout(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1, tiers=[FIXED, a_tier()])
+    run(fleet, "a", migrationStrategy="overlap")
+    warning = "no job in a/web will be ready for about 4m: the drain ends before a new instance has booted"
+    assert fleet.preview_drain("n1", force=True, timeoutMs=60_000)["warnings"] == [warning]
+    assert fleet.preview_drain("n1", force=True, timeoutMs=600_000)["warnings"] == []
