@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
+from tests.architecture.tree import ROOT
+from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.http_serving import a_document
@@ -131,6 +135,28 @@ def test_a_gang_runs_where_it_was_planned_and_replays(fleet: Fleet) -> None:
     planned = {job["job"]: job["node"] for job in plan["items"][0]["placements"]}
     until(lambda: planned.items() <= nodes_of(fleet).items())
     assert (sorted(planned.values()), fleet.rmctl("dev", "replay", "job/g/primary/web").code) == (["n2", "n3"], 0)
+
+
+@pytest.mark.night
+@pytest.mark.parametrize("on_postgres", [False, pytest.param(True, marks=pytest.mark.needs("postgres"))])
+def test_a_plan_runs_no_custom_kind_and_writes_nothing(tmp_path: Path, on_postgres: bool) -> None:
+    with a_fleet() as fleet:
+        fleet.cwd, file = tmp_path, tmp_path / "motd.txt"
+        shutil.copytree(ROOT / "examples" / "10-custom-kind", tmp_path / ".rm" / "resource-managers")
+        fleet.server(*(("--store", postgres.url_of(fleet.directory)) if on_postgres else ()))
+        fleet.agent("n1")
+        assert fleet.rmctl("wait", "node/n1").code == 0
+        documents = [
+            a_document("text-file", "motd", {"path": str(file), "text": "hello"}),
+            a_document("bundle", "a", a_service()),
+        ]
+        manifest = json.dumps({"kind": "List", "items": documents})
+        result = fleet.rmctl("plan", "-f", "-", "--lose", "node/n1", stdin=manifest)
+        assert (result.code, "text-file/motd" in result.out, "stays down" in result.out) == (6, True, True), result
+        events = fleet.rmctl("events", "-o", "json").out
+        assert (file.exists(), nodes_of(fleet), "motd" in events, "a.primary" in events) == (False, {}, False, False)
+        assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
+        assert file.read_text() == "hello"
 
 
 @pytest.mark.night

@@ -14,8 +14,10 @@ from rmctl.cli.views.losses import loss_lines
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.planning.loss_preview import Loss, NothingToLose, preview_loss
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
+from rmctl.resources.kinds.volume import Backup
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
-from rmctl.store import changes
+from rmctl.store import changes, resources
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, ElasticFleet, a_tier, elastic_fleet
@@ -195,6 +197,15 @@ def test_jobs_that_cannot_recover_stay_down_with_their_reasons_and_are_not_cover
         "Assumes 1m to declare the node lost and no image pulls.",
     ]
     assert survives(fleet) == ("HasCapacity", "would survive losing any node; 3 jobs are not covered")
+
+
+def test_a_loss_says_how_old_the_last_backup_is(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1)
+    run(fleet, "db", **DATABASE)
+    (volume,) = fleet.list("volume")
+    status = updated(volume.status, last_backup=Backup(id="1", at=fleet.clock.time - 600))
+    fleet.write(lambda tx: resources.replace_status(tx, volume, status))
+    assert "volume/db/primary/web/data is on n1; its last backup is 10m old" in lines(fleet.lose("node/n1"))
 
 
 def test_a_loss_uses_the_spare_and_then_launches(fleet: ElasticFleet) -> None:

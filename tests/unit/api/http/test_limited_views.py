@@ -164,3 +164,9 @@ def test_applying_a_bundle_whose_deletion_is_blocked_returns_the_cause_and_a_hin
         status = client.post(f"{API}/batch", json=body).json()
         assert status["message"].endswith(": job/stuck/primary/web cannot be stopped while node n1 is not responding")
         assert (status["code"], status["details"]["hint"]) == (409, hint)
+
+
+def test_only_an_unlimited_token_may_ask_about_losses(rmctl: Callable[..., CliResult], ana: httpx.Client) -> None:
+    result = rmctl("limited", "plan", "--lose", "node/n1")
+    assert (result.code != 0, "plan the loss of nodes" in result.err) == (True, True), result
+    assert ana.get(f"{API}/survival").status_code == 403
