@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -82,7 +83,10 @@ class PredictionLaws:
         return {"pool": "local", "priority": pick(0, 0, 5), "jobs": entries, **backup}
 
     def _check_apply(self, documents: dict[Ref, Document]) -> None:
-        previews = self._predict(lambda sandbox: run_previews(sandbox, *documents), documents)
+        def read(sandbox: Sandbox) -> list[Any]:  # an instance's name is derived from a random UID
+            return [replace(job, machine=job.machine and NEW_INSTANCE) for job in run_previews(sandbox, *documents)]
+
+        previews = self._predict(read, documents)
         existing = set(self._nodes())
         stories.write(self._world, lambda tx: [stories.put(ref, document, tx) for ref, document in documents.items()])
         self._settle()
@@ -125,7 +129,7 @@ class PredictionLaws:
         while world.scheduler.monotonic < lost_at + max(longest, world.lost_seconds) + QUIET_SECONDS:
             world.scheduler.sleep(1.0)
             for name, job in self._jobs().items():
-                if ready_instance(job) not in (None, ready_instance(before[name])):
+                if not job.spec.node_service and ready_instance(job) not in (None, ready_instance(before[name])):
                     back_at.setdefault(name, world.scheduler.monotonic - lost_at)
         jobs, listed = self._jobs(), {job["job"]: job for job in loss["jobs"]}
         self._expect("the restarted jobs that the loss does not list", set(), back_at.keys() - listed.keys())
