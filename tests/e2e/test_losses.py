@@ -181,6 +181,18 @@ def test_co_located_jobs_leave_a_lost_node_together(fleet: ElasticFleet, policy:
     assert predicted == nodes_of(fleet) == {"a/primary/sidecar": "n3", "a/primary/web": "n3"}
 
 
+def test_a_job_keeps_its_turn_when_its_fenced_partner_has_not_left_yet(fleet: ElasticFleet) -> None:
+    set_up(fleet, 1)
+    first = a_job_entry("a", requirements={"requiredCapacity": 2})
+    partner = a_job_entry("b", coLocateWith=["a"], onDisconnect="stop", requirements={"requiredCapacity": 0.5})
+    fleet.apply("bundle/group", a_bundle(first, partner))
+    fleet.apply("bundle/small", a_bundle(a_job_entry(requirements={"requiredCapacity": 1})))
+    fleet.join("n2", 3)
+    fleet.disconnect("n1")
+    fleet.advance(65, step=5)
+    assert nodes_of(fleet)["group/primary/a"] == nodes_of(fleet)["group/primary/b"] == "n2"
+
+
 def test_jobs_that_cannot_recover_stay_down_with_their_reasons_and_are_not_covered(fleet: ElasticFleet) -> None:
     set_up(fleet, 1, survive={"nodes": 1})
     run(fleet, "db", **DATABASE)

@@ -90,7 +90,8 @@ def stale_allocations(builder: DecisionBuilder) -> list[str]:
     stale = [
         (owner_of(job.ref), fleet.node(name))
         for job, name in placed
-        if (name in lost and job.spec.on_disconnect == "replace") or (home and name not in home)
+        if (name in lost and (job.spec.on_disconnect == "replace" or job.ref in builder.view.lost_partners))
+        or (home and name not in home)
     ]
     return [key for owner, node in stale if node for key, claim in node.claims.items() if claim.owner == owner]
 

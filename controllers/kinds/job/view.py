@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
-from rmctl.controllers.fleet.node_loss import is_machine_ending
+from rmctl.controllers.fleet.node_loss import is_machine_ending, may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import list_users
 from rmctl.controllers.messages import missing_secret
@@ -172,6 +172,8 @@ class JobView:
     """The volumes that the job names, by stored name. None if a volume does not exist."""
     neighbor_volumes: Sequence[Volume] = ()
     """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
+    lost_partners: frozenset[Ref] = frozenset()
+    """The co-located jobs whose instances ended with a node that this job has lost too."""
     volume_rival: Ref | None = None
     """A job that is being deleted, and may still be writing to one of this job's volumes."""
     failed_essential: Job | None = None
@@ -206,6 +208,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     siblings = () if job.spec.node_service else _siblings(job, reader)
     if job.spec.image is not None or job.spec.co_locate_with:
         own = _with_volumes(job, own, siblings, reader)
+        lost = frozenset(other.ref for other in co_located(job, siblings) if _is_lost_with_node(other, own, reader))
+        own = changed(own, lost_partners=lost) if lost else own
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
     migrations = reader.migrations(job)
@@ -259,6 +263,15 @@ def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: Flee
     rivals = (user.ref for ref in shared for user in list_users(ref, reader) if user.deleting and user.uid != job.uid)
     neighbors = [volume for volume in fixed if volume.is_persistent or not view.node(volume.node or "").abandoned]
     return changed(view, volumes=volumes, neighbor_volumes=neighbors, volume_rival=next(rivals, None))
+
+
+def _is_lost_with_node(job: Job, view: JobView, reader: FleetReader) -> bool:
+    node = view.nodes.get(job.status.node or "")
+    if node is None or not node.lost:
+        return False
+    starts = (record for record in reader.effects(job.uid) if record.kind in (START, "PrepareJob"))
+    start = next((record for record in starts if record.request["instance"] == job.status.instance_id), None)
+    return node.abandoned or may_replace_lost_instance(job.spec.on_disconnect, start)
 
 
 def _ready_on(job: Job, reader: FleetReader) -> str | None:
