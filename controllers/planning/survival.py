@@ -123,7 +123,7 @@ class SurvivalCheck:
         found = {
             job.ref: job for jobs in self._bundles.values() for job in jobs if job.spec.active and not job.deleting
         }
-        order = recovery_order(allocations, {ref: job.spec.priority for ref, job in found.items()})
+        order = recovery_order(allocations, {ref: job.spec for ref, job in found.items()})
         jobs = sorted((found[ref] for ref in order if ref in found), key=lambda job: job.status.consecutive_failures)
         return (job for job in jobs if job.status.node in case.nodes or job.spec.tasks is not None)
 

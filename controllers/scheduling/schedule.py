@@ -14,6 +14,7 @@ from rmctl.placement import CONTAINER, FleetView, Placed, Plan, PoolPolicy, Requ
 from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.placement.gang import book_member, misfit, place_all
+from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 
@@ -106,14 +107,23 @@ def schedule(
     return _granted([assigned]) if assigned.placed else NoFit(request, assigned.plan, describe_plan(assigned.plan))
 
 
-def recovery_order(allocations: Iterable[Allocation], priorities: Mapping[Ref, int]) -> list[Ref]:
-    """Order the owners on a lost node by priority, and then largest first, since small jobs fit into what is left."""
+def recovery_order(allocations: Iterable[Allocation], specs: Mapping[Ref, JobSpec]) -> list[Ref]:
+    """Order the owners on a lost node by priority, and then largest first, since small jobs fit into what is left.
+
+    Co-located jobs follow the first of their group, so that no other job takes their capacity in between.
+    """
 
     def key(allocation: Allocation) -> tuple[int, int, int, int, Ref]:
         units, owner = sum(booking.units for booking in allocation.devices), allocation.owner
-        return -priorities.get(owner, 0), -units, -allocation.capacity_milli, -allocation.memory_mib, owner
+        priority = specs[owner].priority if owner in specs else 0
+        return -priority, -units, -allocation.capacity_milli, -allocation.memory_mib, owner
 
-    return list(dict.fromkeys(allocation.owner for allocation in sorted(allocations, key=key)))
+    groups: dict[object, list[Ref]] = {}
+    for owner in dict.fromkeys(allocation.owner for allocation in sorted(allocations, key=key)):
+        spec = specs.get(owner)
+        group = spec and (owner.project, spec.bundle, spec.role, min((spec.job_name, *spec.co_locate_with)))
+        groups.setdefault(group or owner, []).append(owner)
+    return [owner for group in groups.values() for owner in group]
 
 
 def _schedule_gang(

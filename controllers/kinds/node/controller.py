@@ -321,7 +321,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
     if concerns_jobs:
         refs += (peer.ref for peer in view.cohort if status.phase == "lost" and peer.status.phase == "silent")
-        refs += recovery_order(view.stranded or view.allocations, view.priorities)
+        refs += recovery_order(view.stranded or view.allocations, view.specs)
     refs += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
     refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:

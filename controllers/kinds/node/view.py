@@ -15,7 +15,7 @@ from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool, PoolSpec
@@ -73,8 +73,8 @@ class NodeView:
     """The other nodes that failed together with this one."""
     stranded: Sequence[Allocation] = ()
     """The allocations of this node and, if it is the first to be declared lost, of the nodes that failed with it."""
-    priorities: Mapping[Ref, int] = field(default_factory=dict)
-    """The priority of each job on the node. Read only while the node is silent."""
+    specs: Mapping[Ref, JobSpec] = field(default_factory=dict)
+    """The spec of each job on the node. Read only while the node is silent."""
 
     @property
     def pool_spec(self) -> PoolSpec | None:
@@ -124,7 +124,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
         cohort=cohort,
         stranded=stranded,
-        priorities={} if silence is NO_SILENCE else _priorities(stranded, reader),
+        specs={} if silence is NO_SILENCE else _specs(stranded, reader),
         data=retained_volumes.observe(node, allocations, reader),
     )
 
@@ -166,6 +166,6 @@ def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
     return reader.by_name(Interruption, node.name)
 
 
-def _priorities(allocations: Sequence[Allocation], reader: FleetReader) -> dict[Ref, int]:
+def _specs(allocations: Sequence[Allocation], reader: FleetReader) -> dict[Ref, JobSpec]:
     owners = (reader.find(allocation.owner) for allocation in allocations)
-    return {owner.ref: owner.spec.priority for owner in owners if isinstance(owner, Job)}
+    return {owner.ref: owner.spec for owner in owners if isinstance(owner, Job)}
