@@ -35,6 +35,7 @@ from rmctl.agent.jobs.permissions import Permissions
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
+from rmctl.agent.ranks import Ranks
 from rmctl.agent.server import identity
 from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.connection import ServerConnection
@@ -44,7 +45,7 @@ from rmctl.agent.server.identity import TrustStore
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.session import AgentComponents, list_copies, list_job_directories
+from rmctl.agent.server.session import AgentComponents, list_copies, list_job_directories, list_ranks
 from rmctl.agent.settings import AgentSettings
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, PRIVATE_FILE, replace
 from rmctl.agent.shim.processes import boot_id
@@ -54,6 +55,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.names import label_problem
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.floating import address_driver
 from rmctl.resources.version import VERSION
 
 EXIT_ENVIRONMENT = 5
@@ -61,6 +63,7 @@ DEVICES_POLL_SECONDS = 2.0
 """How often the devices file is checked for changes."""
 DATA_DIRECTORY_POLL_SECONDS = 2.0
 """How often the agent checks that its data directory still exists."""
+LEAVE_TIMEOUT_SECONDS = 1.5
 TOOLS_POLL_SECONDS = 10.0
 DATA_DIRECTORY_MISSING = "its agent's data directory {data} is missing"
 MAX_ORPHANS = 10_000
@@ -121,16 +124,26 @@ async def run(settings: AgentSettings) -> None:
     """Run the agent. Raises AgentError or OSError, possibly wrapped in an exception group."""
     agent = Agent(settings)
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(_until_signalled, tasks.cancel_scope)
+        tasks.start_soon(_until_signalled, agent, tasks.cancel_scope)
         await agent.serve()
 
 
-async def _until_signalled(scope: anyio.CancelScope) -> None:
+async def _until_signalled(agent: Agent, scope: anyio.CancelScope) -> None:
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
         async for number in received:
             log.info("stopping; jobs keep running", signal=number.name)
+            with anyio.move_on_after(LEAVE_TIMEOUT_SECONDS):
+                await agent.announce_exit()
             scope.cancel()
             return
+
+
+async def _is_machine_stopping() -> bool:
+    try:
+        result = await anyio.run_process(["systemctl", "is-system-running"], check=False)
+    except OSError:
+        return False
+    return result.stdout.strip() == b"stopping"
 
 
 class Agent:
@@ -173,7 +186,11 @@ class Agent:
         self._supervisor.copies.on_change = self._outbox.notify
         self._tools = sorted(find_tools())
         self._tails = LogShipper(self._supervisor, self._outbox)
-        self._commands = CommandExecutor(self._journal, self._supervisor, self._tails, self._images, self._outbox)
+        self._ranks = Ranks(settings.rank_directory, settings.data / "ranks.json", self._is_ready)
+        self._ranks.on_change = self._outbox.notify
+        self._commands = CommandExecutor(
+            self._journal, self._supervisor, self._tails, self._images, self._outbox, self._ranks
+        )
         self._epoch = EpochFile(settings.data / "epoch")
         parts = AgentComponents(
             self._journal, self._outbox, self._supervisor, self._tails, self._commands, self._images, self._epoch
@@ -206,12 +223,23 @@ class Agent:
             await watching.start(self._commands.streams.run, self._connection.dial_for_stream, lambda: self._credential)
             await watching.start(self._commands.copies.run, self._commands.streams.connect)
             watching.start_soon(supervised, self._watch_tools)
+            watching.start_soon(supervised, self._ranks.watch, self._connection.reconnect)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             watching.start_soon(supervised, self._supervisor.networks.watch)
             space = self._settings.log_space_mib * 1024 * 1024
             watching.start_soon(supervised, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()
+
+    async def announce_exit(self) -> None:
+        """Prevent a failover, since the jobs keep running. If the machine is shutting down, they do not."""
+        session = self._connection.session
+        if session is not None and session.has_promise and not await _is_machine_stopping():
+            await session.withdraw_promise()
+
+    def _is_ready(self, instance_id: str) -> bool:
+        instance = self._supervisor.find(instance_id)
+        return instance is not None and instance.facts.state == "ready" and instance.facts.ready
 
     async def _watch_tools(self) -> None:
         """Report when restic or rsync is installed or removed."""
@@ -296,6 +324,9 @@ class Agent:
         if self._images.version:
             self._inventory.drivers.add(id="container", version=self._images.version, kinds=["image"])
             self._inventory.drivers.extend(wire.Driver(id=name, version=VERSION) for name in self._tools)
+        self._inventory.drivers.extend(
+            wire.Driver(id=address_driver(rank.ip), version="1") for rank in self._ranks.reports
+        )
         instances, self._postponed_exits = list_instances(self._supervisor, self._outbox.add_slot_message)
         return wire.Hello(
             node=self._settings.node,
@@ -310,6 +341,7 @@ class Agent:
             kept=list_job_directories(self._supervisor)[:MAX_JOB_DIRECTORIES],
             epoch=self._epoch.get(),
             copies=list_copies(self._supervisor),
+            ranks=list_ranks(self._commands),
             orphans=sorted(self._supervisor.orphans)[:MAX_ORPHANS],
         )
 

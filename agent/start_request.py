@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 
 from rmctl.agent.container_options import ContainerOptions, options_from_document, options_from_wire
 from rmctl.agent.errors import InvalidSpec
+from rmctl.agent.jobs import proxies
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
@@ -68,6 +69,8 @@ class Container:
     mounts: Mapping[str, Mount] = field(default_factory=dict)
     """The copies of the named volumes. An older server sends none."""
     keep_image_volumes: bool = False
+    floating_ip: str = ""
+    """An address on which the ports are published in addition to the node's."""
 
     def address_of(self, port: str, node_address: str) -> str:
         """Return the address on which a host port, such as `8101/tcp`, is published."""
@@ -145,6 +148,8 @@ class StartRequest:
     interactive: bool = False
     """If True, the instance runs a placeholder, and `command` runs when a client attaches."""
     writable_directory: bool = False
+    proxy: str = ""
+    """For a job of the edge, the name of its proxy."""
 
     @property
     def key(self) -> JobKey:
@@ -173,6 +178,7 @@ class StartRequest:
             "private_network": None,
             "interactive": False,
             "writable_directory": False,
+            "proxy": "",
         }
         return {
             name: _field_to_document(value)
@@ -190,7 +196,15 @@ def _field_to_document(value: object) -> object:
 def _without_unused(value: Probe | Container) -> Document:
     """Return the fields, except for unused ones that version 0.1 agents do not recognize."""
     defaults = asdict(type(value)())
-    newer = ("options", "loopback_ports", "bundle_volumes", "timeout_seconds", "mounts", "keep_image_volumes")
+    newer = (
+        "options",
+        "loopback_ports",
+        "bundle_volumes",
+        "timeout_seconds",
+        "mounts",
+        "keep_image_volumes",
+        "floating_ip",
+    )
     return {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
 
 
@@ -230,6 +244,7 @@ def _stored_probe(document: Document | None) -> Probe | None:
 
 def from_wire(start: wire.Start) -> StartRequest:
     """Parse and validate a Start message. Raises InvalidSpec with the name of the invalid field."""
+    proxy = " ".join(start.command) if start.proxy else ""
     request = StartRequest(
         project=start.project or "default",
         job=start.job,
@@ -237,7 +252,8 @@ def from_wire(start: wire.Start) -> StartRequest:
         instance=start.instance_id,
         instance_key=start.instance_key,
         attempt=start.attempt,
-        command=tuple(start.command),
+        command=proxies.command_of(proxy) if proxy else tuple(start.command),
+        proxy=proxy,
         image=start.image,
         working_dir=start.working_dir or ".",
         env=_environment(start),
@@ -265,6 +281,7 @@ def from_wire(start: wire.Start) -> StartRequest:
             tuple(start.container.loopback_ports),
             _mounts(start.container),
             start.container.keep_image_volumes,
+            start.container.floating_ip,
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,

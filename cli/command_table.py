@@ -40,6 +40,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "stop": Verb("rmctl.cli.commands.lifecycle", "stop", "stop scheduling jobs"),
         "restart": Verb("rmctl.cli.commands.lifecycle", "restart", "restart bundles or jobs"),
         "scale": Verb("rmctl.cli.commands.changes.scale", "scale", "change the number of jobs of an entry"),
+        "switch": Verb("rmctl.cli.commands.switch", "switch", "make a bundle's other replica the active one"),
         "promote": Verb("rmctl.cli.commands.promote", "promote", "continue a paused or halted rollout"),
         "migrate": Verb("rmctl.cli.commands.migrate", "migrate", "move a job or volume to another node"),
         "volume": Verb("rmctl.cli.commands.volume", "app", "back up, restore, export, import or adopt a volume"),

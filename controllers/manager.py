@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.overdue import OverdueDetector
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.fleet.silence import SilenceDetector
 from rmctl.controllers.fleet.view import Fleet
@@ -84,6 +85,7 @@ class Manager:
             for driver in drivers
         )
         self.silence_detector = SilenceDetector(store, environment, self.reconciler.epoch)
+        self.overdue_detector = OverdueDetector(store, environment)
         self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES, secrets)
         self._taken_over = False
 
@@ -103,6 +105,7 @@ class Manager:
         for workers in self.effects:
             workers.start()
         self.silence_detector.start()
+        self.overdue_detector.start()
         if self.housekeeping is not None:
             self.housekeeping.start()
 
@@ -110,6 +113,7 @@ class Manager:
         """Stop reconciles before effect workers, so that every outcome is stored."""
         if self.housekeeping is not None:
             self.housekeeping.stop()
+        self.overdue_detector.stop()
         self.silence_detector.stop()
         self.reconciler.stop()
         for workers in self.effects:

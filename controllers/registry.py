@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from rmctl.controllers.kinds.address.controller import AddressController
 from rmctl.controllers.kinds.alert.controller import AlertController
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.drain.controller import DrainController
+from rmctl.controllers.kinds.edge import EdgeController
 from rmctl.controllers.kinds.interruption import InterruptionController
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.migration import MigrationController
@@ -14,6 +16,7 @@ from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node_service import NodeServiceController
 from rmctl.controllers.kinds.pool import PoolController
 from rmctl.controllers.kinds.reservation.controller import ReservationController
+from rmctl.controllers.kinds.route.controller import RouteController
 from rmctl.controllers.kinds.schedule import ScheduleController
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.kinds.template import TemplateController
@@ -38,6 +41,9 @@ CONTROLLERS: tuple[Controller[Any, Any], ...] = (
     SparePoolController(),
     AlertController(),
     NodeServiceController(),
+    EdgeController(),
+    RouteController(),
+    AddressController(),
 )
 WATCHES = ControllerWatches(CONTROLLERS)
 """Every store is opened with this table."""

@@ -10,10 +10,13 @@ from typing import Literal, NamedTuple
 from rmctl.placement.amounts import RESOURCES, Amounts
 from rmctl.placement.devices.matching import Ask, DeviceRequest, device_request
 from rmctl.placement.errors import InvalidRequest
+from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
+from rmctl.resources.records.permissions import EDGE
 
 ANY_VALUE = "*"
 CAPABILITY_PREFIX = "rmctl/cap."
 DRIVER_PREFIX = "rmctl/driver."
+TRAFFIC = "traffic"
 PERMISSION_PREFIX = "rmctl/allow."
 SYSTEM_PREFIX = "rmctl/"
 PORT = re.compile(r"[1-9]\d{0,4}/(tcp|udp|sctp)")
@@ -198,6 +201,13 @@ def label_text(key: str, value: str) -> str:
         return "support for secret references in env (upgrade its agent)"
     if key == driver_label(STREAMS):
         return "support for interactive jobs and file copies (upgrade its agent)"
+    if key == driver_label(TRAFFIC):
+        return "support for ${replica.state} and reloaded secrets (upgrade its agent)"
+    if key == driver_label(EDGE):
+        return "support for the edge (upgrade its agent; with --containers-only, add --allow edge)"
+    if key.startswith(prefix := driver_label(ADDRESS_DRIVER_PREFIX)):
+        ip = key.removeprefix(prefix).replace("-", ".")
+        return f"the setup for {ip} (run `rmctl node address {ip}` there, as root)"
     noun, name = "label", key
     for prefix, word in ((CAPABILITY_PREFIX, "capability"), (DRIVER_PREFIX, "driver")):
         if key.startswith(prefix):

@@ -22,7 +22,7 @@ UNHEARD = "Unheard"
 """The Ready reason of a node that has not connected since the server started."""
 CHANGING_REASONS = frozenset(
     {UNRECONCILED, "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading"}
-    | {"Replacing"}
+    | {"Replacing", "Active"}
 )
 CHANGE_GRACE_SECONDS = 300.0
 HIDE_CRASH_LOOP = ("Starting", "Running")

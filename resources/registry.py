@@ -12,10 +12,12 @@ from pathlib import Path
 from rmctl.resources import template_references
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kind import Group, Kind, Propose
+from rmctl.resources.kinds.address import Address, AddressSpec, AddressStatus
 from rmctl.resources.kinds.alert import Alert, AlertSpec, AlertStatus
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.custom import Defined, DefinedSpec, DefinedStatus
 from rmctl.resources.kinds.drain import Drain, DrainSpec, DrainStatus
+from rmctl.resources.kinds.edge import Edge, EdgeSpec, EdgeStatus
 from rmctl.resources.kinds.interruption import Interruption, InterruptionSpec, InterruptionStatus
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.migration import Migration, MigrationSpec, MigrationStatus
@@ -23,6 +25,7 @@ from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import NodeService, NodeServiceSpec, NodeServiceStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ReservationStatus
+from rmctl.resources.kinds.route import Route, RouteSpec, RouteStatus
 from rmctl.resources.kinds.schedule import Schedule, ScheduleSpec, ScheduleStatus
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.kinds.template import Template, TemplateSpec, TemplateStatus
@@ -60,6 +63,9 @@ KINDS: tuple[Kind, ...] = (
         owner_of=bundle_of,
     ),
     Kind.of("volume", Volume, VolumeSpec, VolumeStatus),
+    Kind.of("edge", Edge, EdgeSpec, EdgeStatus),
+    Kind.of("address", Address, AddressSpec, AddressStatus, head_start_seconds=120.0),
+    Kind.of("route", Route, RouteSpec, RouteStatus, applied=False, head_start_seconds=120.0),
     Kind.of("reservation", Reservation, ReservationSpec, ReservationStatus),
     Kind.of("migration", Migration, MigrationSpec, MigrationStatus, one_shot=True),
     Kind.of("template", Template, TemplateSpec, TemplateStatus),

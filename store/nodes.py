@@ -18,6 +18,7 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
+from rmctl.resources.records.floating import Rank
 from rmctl.resources.values import changed
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
@@ -32,7 +33,7 @@ KEEP_ENDED = 5
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """JSON keys for the timeouts agreed with the agent, which are stored in the inventory column."""
-OPTIONAL_FACTS = ("epoch", "mismatch", "reports_copies")
+OPTIONAL_FACTS = ("epoch", "mismatch", "reports_copies", "pace_seconds", "steady_since")
 """Facts that are also stored in the inventory column, if they are set."""
 
 _put_facts = insert(node_facts)
@@ -111,6 +112,10 @@ def all_facts(tx: Tx) -> tuple[NodeFacts, ...]:
     return tuple(map(_read_facts, tx.execute(select(node_facts).order_by(node_facts.c.node))))
 
 
+def facts_of(tx: Tx, names: Collection[str]) -> tuple[NodeFacts, ...]:
+    return tuple(map(_read_facts, tx.execute(select(node_facts).where(node_facts.c.node.in_(sorted(names))))))
+
+
 def put_facts(tx: Tx, facts: NodeFacts) -> None:
     inventory = {
         **vars(facts.inventory),
@@ -118,6 +123,7 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
         LOST_SECONDS: facts.lost_seconds,
         SILENT_SECONDS: facts.silent_seconds,
         **{name: value for name in OPTIONAL_FACTS if (value := getattr(facts, name))},
+        **({"ranks": [vars(rank) for rank in facts.ranks]} if facts.ranks else {}),
     }
     tx.defer(
         _upsert_facts,
@@ -264,6 +270,7 @@ def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
     fields = json.loads(text)
     extra = {"lost_seconds": fields.pop(LOST_SECONDS, 0.0), "silent_seconds": fields.pop(SILENT_SECONDS, 0.0)}
     extra |= {name: fields.pop(name) for name in OPTIONAL_FACTS if name in fields}
+    extra["ranks"] = tuple(Rank(**rank | {"instances": tuple(rank["instances"])}) for rank in fields.pop("ranks", ()))
     lists = {name: tuple(fields.get(name, ())) for name in ("capabilities", "images", "allowed")}
     nics = tuple(Nic(**nic | {"addresses": tuple(nic["addresses"])}) for nic in fields.get("nics", ()))
     drivers = tuple(Driver(**driver | {"kinds": tuple(driver["kinds"])}) for driver in fields.get("drivers", ()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
-from sqlalchemy import bindparam, exists, func, select
+from sqlalchemy import bindparam, exists, func, or_, select
 
 from rmctl.resources import conditions, registry
 from rmctl.resources.canonical_json import Document, canonical
@@ -40,6 +40,7 @@ R = TypeVar("R", bound=AnyResource)
 _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.project, table.c.name)
 _all_of_kind = prepared(_all, key=["kind"])
 _all_in_project = prepared(_all.where(table.c.project == bindparam("p")))
+_with_fields = prepared(_all.where(or_(table.c.spec.like(bindparam("a")), table.c.spec.like(bindparam("b")))))
 _pending = prepared(
     _all.where(
         func.json_extract(table.c.status, "$.phase") == "pending",
@@ -86,6 +87,12 @@ def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource
     rows = tx.execute(_all_of_kind if project is None else _all_in_project, {"k": kind, "p": project})
     stored = RESOURCES.load_all(tx, rows)
     return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))
+
+
+def list_with_fields(tx: Tx, kind: str, first: str, second: str) -> tuple[AnyResource, ...]:
+    """Return at least the resources whose spec has one of two fields at any depth, without loading most others."""
+    rows = tx.execute(_with_fields, {"k": kind, "a": f'%"{first}":%', "b": f'%"{second}":%'})
+    return with_drafted(tx, kind, RESOURCES.load_all(tx, rows), lambda _: True)
 
 
 def list_pending(tx: Tx, kind: str, pool: str) -> tuple[AnyResource, ...]:

@@ -15,6 +15,7 @@ from rmctl.agent.hardware import device_file
 from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.quantities import milli
+from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.version import VERSION
 
 DEVICE_LIMITS = "devices.limits"
@@ -53,10 +54,16 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
         allowed=settings.allowed,
         drivers=[
             *([] if settings.containers_only else [wire.Driver(id="process", version=VERSION, kinds=["command"])]),
+            *(
+                [wire.Driver(id=EDGE, version=VERSION)]
+                if EDGE in settings.allowed or not settings.containers_only
+                else []
+            ),
             wire.Driver(id="batch", version=VERSION),
             wire.Driver(id="container-options", version=VERSION),
             wire.Driver(id="env-references", version=VERSION),
             wire.Driver(id="streams", version=VERSION),
+            wire.Driver(id="traffic", version=VERSION),
             wire.Driver(id="volumes", version=VERSION),
         ],
     )

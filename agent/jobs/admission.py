@@ -60,7 +60,8 @@ def find_taken_port(request: StartRequest, node_address: str) -> str | None:
             _bind(port, address)
         except OSError as error:
             if error.errno not in UNSUPPORTED_PROTOCOL_ERRNOS and not (request.image and error.errno == errno.EACCES):
-                return f"{port} at {address}: {error.strerror or error}"
+                hint = "; lower the sysctl net.ipv4.ip_unprivileged_port_start" * (error.errno == errno.EACCES)
+                return f"{port} at {address}: {error.strerror or error}{hint}"
     return None
 
 

@@ -123,7 +123,9 @@ def settings_of(
     bindings: dict[str, list[Document]] = {}
     for port in request.ports:
         binding = _binding(port, container.address_of(port, address))
-        bindings.setdefault(_container_port(request, port), []).append(binding)
+        floats = container.floating_ip and binding["HostIp"] and port not in container.loopback_ports
+        floating = [_binding(port, container.floating_ip)] if floats else []
+        bindings.setdefault(_container_port(request, port), []).extend([binding, *floating])
     memory_bytes = request.memory_mib * MIB
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],

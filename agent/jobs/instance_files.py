@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from anyio import CapacityLimiter, to_thread
 
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.jobs import job_files, unpacking
+from rmctl.agent.jobs import job_files, proxies, unpacking
 from rmctl.agent.jobs.blob_cache import BlobCache
 from rmctl.agent.jobs.directories import InstanceDirectory
 from rmctl.agent.jobs.environment import resolve_files
@@ -21,6 +21,7 @@ from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.jobs.shared_files import SharedFiles
 from rmctl.agent.shim.files import read_json
 from rmctl.agent.start_request import JobFile, StartRequest
+from rmctl.resources.records.proxies import REVISION_SOCKET
 
 MAX_CONCURRENT_UNPACKS = 4
 
@@ -50,6 +51,8 @@ class InstanceFiles:
         if request.slot:
             return await self.shared.acquire(request, partial(self._write, request, files)) if files else {}
         locations = self._locations(request, directory)
+        if request.proxy:  # nginx does not replace the socket that a killed predecessor has left
+            (self._jobs / request.directory_name / REVISION_SOCKET).unlink(missing_ok=True)
         if not files and not locations.record.exists() and not locations.unpacked.exists():
             return {}
         return await self._write(request, files, locations)
@@ -79,12 +82,23 @@ class InstanceFiles:
         replaced = [path for written in records for path in written["paths"]]
         return Layout(self._jobs / request.directory_name, files, replaced, self.blobs.path)
 
-    async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int) -> None:
-        """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
+    async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int, revision: str = "") -> None:
+        """Rewrite a running instance's files and send it a signal, unless that is 0. Raises as `write` does."""
         request = instance.request
         resolved = resolve_files((file for file in files if not file.blob), request, self._address)
-        await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.directory))
-        await instance.signal(signal)
+        rewrite = partial(
+            job_files.rewrite,
+            directories=self._locations(request, instance.directory),
+            open_memory=cache(partial(self._memory.open, request.instance)),
+            is_container=bool(request.image),
+        )
+        if request.proxy:
+            directory, send = self._jobs / request.directory_name, partial(instance.signal, signal)
+            await proxies.reconfigure(request.proxy, directory, resolved, revision, rewrite, send)
+            return
+        await to_thread.run_sync(rewrite, resolved)
+        if signal:
+            await instance.signal(signal)
 
     async def remove_secrets(self, request: StartRequest) -> None:
         """Remove an instance's secrets, unless other slots share them."""

@@ -78,16 +78,33 @@ def write(
     return mounts
 
 
-def rewrite(files: Sequence[JobFile], directories: FileLocations) -> None:
-    """Rewrite a running instance's files, except for its secrets. Raises the same errors as `write`."""
+def rewrite(
+    files: Sequence[JobFile], directories: FileLocations, open_memory: Callable[[], Path], *, is_container: bool
+) -> None:
+    """Rewrite a running instance's files. A secret without text is unchanged. Raises the same errors as `write`."""
     with _recorded(files, directories):
         for file in files:
-            if file.secret:
-                continue
-            if file.path.startswith("/"):
+            if file.secret and file.text:
+                path = open_memory() / mount_name(file)
+                _rewrite_secret(file, path, is_mounted=is_container)
+                if not is_container:
+                    _put(directories, file.path, path)
+            elif file.path.startswith("/") and not file.secret:
                 _write_in_place(file, directories.mounts)
-            else:
+            elif not file.secret:
                 _put(directories, file.path, file.text)
+
+
+def _rewrite_secret(file: JobFile, path: Path, *, is_mounted: bool) -> None:
+    if is_mounted:  # the container would not see a replacement
+        mode = path.stat().st_mode
+        path.chmod(mode | PRIVATE_FILE)
+        path.write_text(file.text, encoding="utf-8")
+        path.chmod(mode)
+    else:
+        (new := path.with_name(TEMP_NAME)).unlink(missing_ok=True)
+        create_file(new, [file.text.encode()], SECRET_MODE)
+        new.replace(path)
 
 
 def remove_dropped(files: Sequence[JobFile], directories: FileLocations) -> None:

@@ -12,7 +12,7 @@ from rmctl.agent.errors import JobRejected
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.records.effect import NOT_ALLOWED, NOT_SHARED
 from rmctl.resources.records.images import split_mode
-from rmctl.resources.records.permissions import granted_permissions, required_permissions
+from rmctl.resources.records.permissions import EDGE, granted_permissions, required_permissions
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ def resolve_path(
 
 
 def _check_privileges(request: StartRequest, permissions: Permissions) -> None:
-    if permissions.containers_only and not request.image:
+    if permissions.containers_only and not (request.image or (request.proxy and EDGE in permissions.allowed)):
         raise JobRejected(NOT_ALLOWED, "this node runs only containers; set image, or remove --containers-only")
     granted = granted_permissions(permissions.allowed, runs_processes=not permissions.containers_only)
     for name in required_permissions(request.container.options.cap_add, request.container.network):

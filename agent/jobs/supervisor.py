@@ -376,14 +376,14 @@ class Supervisor:
                 await self._stop_without_directory(instance)
         return Applied()
 
-    async def reload(self, instance_id: str, files: Sequence[JobFile], signal: int) -> Outcome:
+    async def reload(self, instance_id: str, files: Sequence[JobFile], signal: int, revision: str = "") -> Outcome:
         """Rewrite a running instance's files and send it the signal. Does nothing if the instance has exited."""
         instance = self._table.find(instance_id)
         if instance is None or not instance.facts.alive:
             return Applied()
         if instance.request.slot:
             return Rejected(UNSUPPORTED, "a slot's files cannot be rewritten")
-        return await _to_outcome(self._files.reload(instance, files, signal))
+        return await _to_outcome(self._files.reload(instance, files, signal, revision))
 
     async def _stop_without_directory(self, instance: JobInstance) -> None:
         """Stop an instance's processes directly, since a stop request cannot be written without the data directory."""

@@ -21,6 +21,7 @@ from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
+from rmctl.agent.ranks import Ranks
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
@@ -39,6 +40,7 @@ from rmctl.agent.start_request import (
 )
 from rmctl.agent.volumes.operations import CopyOperations
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.api.proto.translate import rank_from_wire
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, STOPPED_FIRST, UNSUPPORTED
 
@@ -52,8 +54,15 @@ class CommandExecutor:
     """Executes commands, serializing those for the same instance in arrival order."""
 
     def __init__(
-        self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager, outbox: Outbox
+        self,
+        journal: Journal,
+        supervisor: Supervisor,
+        tails: LogShipper,
+        images: ImageManager,
+        outbox: Outbox,
+        ranks: Ranks | None = None,
     ) -> None:
+        self.ranks = ranks
         self._slots = SlotCommands(supervisor, outbox)
         self.copies = CopyOperations(supervisor, images)
         self.streams = StreamDispatcher(supervisor, self.copies)
@@ -88,6 +97,8 @@ class CommandExecutor:
             return _result(command.effect_id, self.streams.close(command.close_stream.ticket))
         if command.WhichOneof("action") == "copy":
             return _result(command.effect_id, await self.copies.execute(command.effect_id, command.copy))
+        if command.WhichOneof("action") == "set_rank" and self.ranks is not None:
+            return _result(command.effect_id, await self.ranks.grant(rank_from_wire(command.set_rank)))
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
@@ -182,7 +193,7 @@ class CommandExecutor:
             case "write_files":
                 message = command.write_files
                 return await self._supervisor.reload(
-                    message.instance_id, files_from_wire(message.files), message.signal
+                    message.instance_id, files_from_wire(message.files), message.signal, message.revision
                 )
             case "read_log":
                 instance = self._supervisor.find(command.read_log.instance_id)

@@ -107,6 +107,7 @@ class ServerConnection:
         self._parts = parts
         self._hello = hello
         self._welcome = welcome
+        self.session: Session | None = None
         self._was_welcomed = False
         self._session_scope: CancelScope | None = None
         self._delays = reconnect_delays(random.uniform)
@@ -148,7 +149,8 @@ class ServerConnection:
         async with new_channel as channel:
             with CancelScope() as self._session_scope:
                 try:
-                    await Session(self._parts, work, self._hello(), self._on_welcome).run(AgentsStub(channel))
+                    self.session = Session(self._parts, work, self._hello(), self._on_welcome)
+                    await self.session.run(AgentsStub(channel))
                 except* (StreamLost, grpc.RpcError) as group:
                     errors.extend(_leaves(group))
             if self._session_scope.cancelled_caught:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from asyncio import CancelledError, InvalidStateError, current_task
 from collections.abc import Awaitable, Callable, Container, Iterable
@@ -27,6 +28,7 @@ from rmctl.agent.shim.processes import boottime
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import copies_to_wire
+from rmctl.api.proto.translate import rank_to_wire
 
 if TYPE_CHECKING:
     from grpc.aio import StreamStreamCall
@@ -79,6 +81,10 @@ class Session:
 
         Acknowledging the heartbeat also acknowledges the notice.
         """
+        self._reported_ranks = hello.ranks
+        self._pace = self._promised_pace = 0.0
+        """The heartbeat interval that the server wants for jobs with failover, and the last one sent to it."""
+        self._leaving: anyio.Event | None = None
         self._closed = False
         self._unchecked: list[wire.JobFolder] = []
         self._check_at = boottime() + DIRECTORY_CHECK_SECONDS
@@ -105,6 +111,17 @@ class Session:
             self._closed = True
             call.cancel()
 
+    async def withdraw_promise(self) -> None:
+        """Tell the server that the heartbeats will pause, so that it does not take that for the node's death."""
+        if self.has_promise:
+            self._leaving, self._pace = anyio.Event(), 0.0
+            self._parts.outbox.notify()
+            await self._leaving.wait()
+
+    @property
+    def has_promise(self) -> bool:
+        return bool(self._promised_pace) and not self._closed
+
     async def _send_until_closed(self, call: Call) -> None:
         """Send messages until the call ends. Call errors are ignored here, because the receive loop raises them too."""
         try:
@@ -124,13 +141,20 @@ class Session:
         seq, due = 0, boottime()
         while True:
             messages = list(self._parts.outbox.take())  # first, so that a result follows the copies that it changed
-            copies = self._changed_copies()
-            if boottime() >= due or copies is not None:
-                seq, due = seq + 1, boottime() + until_heartbeat(self._welcome.heartbeat_seconds, time.time())
+            copies, ranks = self._changed_copies(), self._changed_ranks()
+            if boottime() >= due or copies is not None or ranks is not None or self._pace != self._promised_pace:
+                interval = min(self._welcome.heartbeat_seconds, self._pace or math.inf)
+                seq, due = seq + 1, boottime() + until_heartbeat(interval, time.time())
+                self._promised_pace = self._pace
                 self._heartbeats.send(seq, boottime())
                 removable = self._parts.images.removable
                 heartbeat = wire.Heartbeat(
-                    seq=seq, images=self._changed_images(), removable_images=removable, copies=copies
+                    seq=seq,
+                    images=self._changed_images(),
+                    removable_images=removable,
+                    copies=copies,
+                    ranks=ranks,
+                    pace_seconds=self._pace,
                 )
                 if (usage := self._parts.supervisor.usage.take()) is not None:
                     heartbeat.usage.CopyFrom(usage)
@@ -161,6 +185,12 @@ class Session:
             return None
         self._reported_copies = current
         return current
+
+    def _changed_ranks(self) -> wire.Ranks | None:
+        if (ranks := list_ranks(self._parts.commands)) == self._reported_ranks:
+            return None
+        self._reported_ranks = ranks
+        return ranks
 
     def _directories_to_check(self) -> list[wire.JobFolder]:
         """Return the next batch of job directories to verify, to recover from a missed Forget or a failed removal."""
@@ -253,6 +283,7 @@ class Session:
     def _receive_ack(self, ack: wire.Ack) -> None:
         if ack.heartbeat:
             self._acknowledge_heartbeat(ack.heartbeat)
+            self._adopt_pace(ack.pace_seconds)
             if self._notice is not None and ack.heartbeat >= self._notice[0]:
                 self._parts.outbox.acknowledge_notice(self._notice[1])
         if ack.seq:
@@ -262,6 +293,13 @@ class Session:
         if ack.log_tail:
             self._parts.tails.acknowledge(ack.log_tail)
         self._forget(ack.gone)
+
+    def _adopt_pace(self, seconds: float) -> None:
+        if self._leaving is None and seconds != self._pace:
+            self._pace = seconds
+            self._parts.outbox.notify()
+        elif self._leaving is not None and not self._promised_pace and self._heartbeats.are_acknowledged:
+            self._leaving.set()
 
     def _acknowledge_heartbeat(self, seq: int) -> None:
         sent = self._heartbeats.acknowledge(seq, boottime())
@@ -291,6 +329,10 @@ def list_copies(supervisor: Supervisor) -> wire.Copies | None:
     return None if copies is None else copies_to_wire(copies)
 
 
+def list_ranks(commands: CommandExecutor) -> wire.Ranks:
+    return wire.Ranks(ranks=map(rank_to_wire, commands.ranks.reports if commands.ranks else ()))
+
+
 def until_heartbeat(interval: float, now: float) -> float:
     """Return the seconds until the next heartbeat: the interval, shortened to align with a wall-clock tick.
 
@@ -314,6 +356,10 @@ class Heartbeats:
         self._sent = {0: now}
         self.last_ack_at = now
         """When the last acknowledgement arrived."""
+
+    @property
+    def are_acknowledged(self) -> bool:
+        return not self._sent
 
     def send(self, seq: int, now: float) -> None:
         self._sent[seq] = now

@@ -12,6 +12,7 @@ from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import restart_audit
+from rmctl.controllers.fleet.traffic import enqueue_addresses
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.instance_reports import Ownership, enqueue_job, ownership_of, put_instance, put_newer
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX, PERMISSION_PREFIX
@@ -221,8 +222,12 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
         lost_seconds=limits.lost_seconds,
         silent_seconds=limits.silent_seconds,
         epoch=epoch.number,
+        steady_since=tx.now,
+        ranks=hello.ranks,
     )
     nodes.put_facts(tx, facts)
+    if hello.ranks or (before is not None and before.ranks):
+        enqueue_addresses(tx)
 
 
 def warn(tx: Tx, node: str, type_: str, message: str) -> None:

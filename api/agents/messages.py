@@ -22,6 +22,8 @@ from rmctl.api.proto.translate import (
     WRITABLE_DIRECTORY,
     instance_from_wire,
     inventory_from_wire,
+    rank_from_wire,
+    rank_to_wire,
 )
 from rmctl.controllers.providers.agent_commands import (
     CheckProgram,
@@ -33,6 +35,7 @@ from rmctl.controllers.providers.agent_commands import (
     PullImage,
     ReadOutput,
     RunTasks,
+    SetRank,
     StartJob,
     StartPrepared,
     StartSlots,
@@ -52,6 +55,7 @@ from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
+from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.store.maintenance.epochs import Epoch
@@ -110,6 +114,7 @@ class Hello:
     """The progress of the instances that are slots, keyed by instance ID."""
     copies: tuple[CopyReport, ...] | None = None
     """All copies of volumes on the node. None if the agent is too old to list them, or its engine is down."""
+    ranks: tuple[Rank, ...] = ()
 
 
 def parse_message(data: bytes) -> wire.Up:
@@ -157,6 +162,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             uptime=message.uptime_ms / 1000,
             epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,
             copies=copies_from_wire(message.copies) if message.HasField("copies") else None,
+            ranks=parse_ranks(message.ranks),
             progress={
                 instance.instance_id: progress_from_wire(instance.progress, now=now)
                 for instance in message.instances
@@ -201,6 +207,10 @@ def parse_copies(message: wire.Copies) -> tuple[CopyReport, ...]:
         return copies_from_wire(message)
     except ValueError as error:
         raise Malformed(f"heartbeat.{error}") from error
+
+
+def parse_ranks(message: wire.Ranks) -> tuple[Rank, ...]:
+    return tuple(map(rank_from_wire, message.ranks[:MAX_LABELS]))
 
 
 def parse_outputs(message: wire.TaskOutputs) -> tuple[TaskOutput, ...]:
@@ -287,7 +297,7 @@ def stop_stray(instance: str) -> StopJob:
     return StopJob(f"stray:{instance}", "stray", instance)
 
 
-def command_to_wire(command: Command) -> wire.Command:
+def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case per command
     message = wire.Command(effect_id=command.effect, fingerprint=command.fingerprint)
     match command:
         case StartJob():
@@ -313,8 +323,12 @@ def command_to_wire(command: Command) -> wire.Command:
             message.exec.argv.extend(command.argv)
             message.exec.timeout_seconds = command.timeout_seconds
             message.exec.input = command.input
-        case WriteFiles(instance=instance, files=files, signal=signal):
-            write_files = wire.WriteFiles(instance_id=instance, files=map(_file, files), signal=signal)
+        case SetRank(rank=rank):
+            message.set_rank.CopyFrom(rank_to_wire(rank))
+        case WriteFiles(instance=instance, files=files, signal=signal, revision=revision):
+            write_files = wire.WriteFiles(
+                instance_id=instance, files=map(_file, files), signal=signal, revision=revision
+            )
             message.write_files.CopyFrom(write_files)
         case PullImage(image=image, login=login, always=always, files=files, project=project):
             pull = wire.Pull(image=image, login=login, always=always, files=map(_file, files), project=project)
@@ -372,6 +386,7 @@ def _start(command: StartJob) -> wire.Start:
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),
         private_network=_private_network(command.spec),
+        proxy=spec.proxy is not None,
     )
 
 
@@ -442,6 +457,7 @@ def _container(command: StartJob) -> wire.Container:
         volumes=container.volumes,
         bundle_volumes=spec.volume_ids,
         mounts=mounts_to_wire(command.mounts),
+        floating_ip=command.spec.floating_ip or "",
         keep_image_volumes=command.keep_image_volumes,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         loopback_ports=spec.requirements.loopback_ports,

@@ -14,6 +14,8 @@ from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_sta
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import interruptions
+from rmctl.controllers.fleet.overdue import WatchedNodes, note_gaps
+from rmctl.controllers.fleet.traffic import enqueue_addresses
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.controllers.providers.instance_reports import check_ownership, ownership_of, put_newer
@@ -24,6 +26,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.event import AUDIT, Event
+from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
@@ -90,6 +93,7 @@ class AgentFacts:
         """The nodes that must not be told to forget a job that may have had volumes."""
         self._strays: dict[str, tuple[Instance, ...]] = {}
         self._samples: deque[tuple[str, bytes]] = deque()
+        self.watched = WatchedNodes(store)
         store.subscribe(self._on_commit)
         with store.read() as tx:
             self.epoch = epochs.get(tx)
@@ -124,7 +128,18 @@ class AgentFacts:
     def heartbeats(self, node_names: Sequence[str]) -> None:
         """Record a heartbeat for each node, using the server's clock. Silent and lost nodes are enqueued."""
         samples = dict(self._samples.popleft() for _ in range(len(self._samples)))
-        self._store.write(lambda tx: _store_heartbeats(tx, node_names, frozenset(self._unresponsive), samples))
+
+        def write(tx: Tx) -> None:
+            note_gaps(tx, filter(self.watched.pace_of, node_names))
+            _store_heartbeats(tx, node_names, frozenset(self._unresponsive), samples)
+
+        self._store.write(write)
+
+    def pace(self, node: str, seconds: float) -> None:
+        self._store.write(lambda tx: _update_facts(tx, node, pace_seconds=seconds))
+
+    def ranks(self, node: str, ranks: tuple[Rank, ...]) -> None:
+        self._store.write(lambda tx: _update_facts(tx, node, ranks=ranks))
 
     def add_samples(self, node: str, samples: bytes) -> None:
         """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""
@@ -252,6 +267,12 @@ def _store_report(tx: Tx, report: Report) -> StopJob | None:
         put_newer(tx, instance, ownership.known, report.progress)
     may_run = not instance.alive or (ownership.ours and ownership.claimed)
     return None if may_run or pauses.find_hold(tx) is not None else stop_stray(instance.id)
+
+
+def _update_facts(tx: Tx, node: str, **fields: Any) -> None:
+    if (facts := nodes.facts(tx, node)) is not None and streams.is_local(tx, node):
+        nodes.put_facts(tx, replace(facts, **fields))
+        enqueue_addresses(tx)
 
 
 def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:

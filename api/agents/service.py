@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
 from collections import deque
@@ -36,6 +37,7 @@ from rmctl.api.agents.messages import (
     parse_notice,
     parse_outputs,
     parse_progress,
+    parse_ranks,
     parse_report,
     parse_result,
 )
@@ -328,25 +330,7 @@ class AgentService:
     async def _handle_message(self, up: wire.Up, node: str, stream: _Stream) -> None:
         match up.WhichOneof("message"):
             case "heartbeat":
-                if up.heartbeat.HasField("images"):
-                    await self._write(self._facts.images, node, images_from_wire(up.heartbeat.images.references))
-                unneeded: tuple[str, ...] = ()
-                if up.heartbeat.removable_images:
-                    unneeded = await self._write(
-                        self._facts.find_unneeded_images, images_from_wire(up.heartbeat.removable_images)
-                    )
-                ack = wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)
-                if up.heartbeat.kept:
-                    stale = await self._write(
-                        self._facts.find_stale_directories, node, directories_from_wire(up.heartbeat.kept)
-                    )
-                    ack.gone.extend(directories_to_wire(stale))
-                if up.heartbeat.HasField("copies"):
-                    await self._write(self._facts.copies, node, parse_copies(up.heartbeat.copies))
-                if up.heartbeat.HasField("usage"):
-                    self._facts.add_samples(node, up.heartbeat.usage.SerializeToString())
-                await self._heartbeats.store(node)
-                await stream.write(wire.Down(ack=ack))
+                await self._handle_heartbeat(up.heartbeat, node, stream)
             case "report":
                 seq, instance = parse_report(up.report, node, self._now())
                 reported = up.report.instance
@@ -370,6 +354,29 @@ class AgentService:
                 notice = parse_notice(up.notice)
                 if notice is not None:
                     await self._write(self._facts.notice, node, notice)
+
+    async def _handle_heartbeat(self, heartbeat: wire.Heartbeat, node: str, stream: _Stream) -> None:
+        if heartbeat.HasField("images"):
+            await self._write(self._facts.images, node, images_from_wire(heartbeat.images.references))
+        unneeded: tuple[str, ...] = ()
+        if heartbeat.removable_images:
+            unneeded = await self._write(self._facts.find_unneeded_images, images_from_wire(heartbeat.removable_images))
+        ack = wire.Ack(heartbeat=heartbeat.seq, unneeded_images=unneeded)
+        if heartbeat.kept:
+            stale = await self._write(self._facts.find_stale_directories, node, directories_from_wire(heartbeat.kept))
+            ack.gone.extend(directories_to_wire(stale))
+        if heartbeat.HasField("copies"):
+            await self._write(self._facts.copies, node, parse_copies(heartbeat.copies))
+        if heartbeat.HasField("usage"):
+            self._facts.add_samples(node, heartbeat.usage.SerializeToString())
+        if heartbeat.HasField("ranks"):
+            await self._write(self._facts.ranks, node, parse_ranks(heartbeat.ranks))
+        await self._heartbeats.store(node)
+        if (pace := heartbeat.pace_seconds) != stream.pace_seconds and 0 <= pace < math.inf:
+            await self._write(self._facts.pace, node, pace)
+            stream.pace_seconds = pace
+        ack.pace_seconds = self._facts.watched.pace_of(node)
+        await stream.write(wire.Down(ack=ack))
 
     async def _add_report(self, report: Report | SlotUpdate, stream: _Stream) -> None:
         await stream.admit_report()
@@ -470,6 +477,7 @@ class _Stream:
         self._fetching = False
         self._write_lock = asyncio.Lock()
         self.waiting_since: float | None = None
+        self.pace_seconds = 0.0
         self.failed = False
         self._stored = 0
         """The sequence number of the last stored report."""

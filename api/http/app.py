@@ -37,6 +37,7 @@ from rmctl.api.http.operations.scaling import ScaleRoutes
 from rmctl.api.http.operations.secrets import SecretRoutes
 from rmctl.api.http.operations.server import ServerRoutes
 from rmctl.api.http.operations.streams import StreamRoutes
+from rmctl.api.http.operations.switching import SwitchRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.usage import UsageRoutes
 from rmctl.api.http.operations.users import UserRoutes
@@ -111,6 +112,7 @@ def build(services: Services) -> Starlette:
         *DefinitionRoutes(services, threads).routes(),
         *ReconcileRoutes(services, threads).routes(),
         *PromotionRoutes(services, threads).routes(),
+        *SwitchRoutes(services, threads).routes(),
         *VolumeRoutes(services, threads).routes(),
         *ScaleRoutes(services, threads).routes(),
         *UndoRoutes(services, threads).routes(),

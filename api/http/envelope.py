@@ -13,7 +13,17 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
 from rmctl.resources.model import describe_type
-from rmctl.resources.names import KIND, VOLUME_RULE, Ref, job_key, key_problem, label_problem, to_wire_name, volume_name
+from rmctl.resources.names import (
+    KIND,
+    SUBDOMAIN,
+    VOLUME_RULE,
+    Ref,
+    job_key,
+    key_problem,
+    label_problem,
+    to_wire_name,
+    volume_name,
+)
 from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
 from rmctl.resources.resource import KEY_ANNOTATION, USER_ANNOTATION
 from rmctl.resources.validation import FieldError, Invalid
@@ -189,6 +199,8 @@ def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, 
     elif kind is not None and kind.name == "volume":
         stored = volume_name(name)
         problem, name = (None, stored) if stored else (VOLUME_RULE, name)
+    elif kind is not None and kind.name == "route":
+        problem = None if SUBDOMAIN.fullmatch(name) else "expected a host name, or a name such as 9000-udp"
     else:
         problem = label_problem(name)
     if problem:

@@ -142,6 +142,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
     **_action("reconcile", "operator", "reconcile"),
+    **_action("switch", "operator", "switch"),
     **_action("promote", "operator", "promote"),
     **{
         path: {"POST": Permission("operator", "change the data of", Reach.PATH, dry_run=True)}

@@ -206,6 +206,7 @@ class Hello(_message.Message):
     UPTIME_MS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     credential: _builtins.str
     """The node's secret. If a join token is also set, this is the credential to register. The agent generates and stores
@@ -244,6 +245,8 @@ class Hello(_message.Message):
     def copies(self) -> Global___Copies:
         """Absent if the agent is older, or its engine has not responded yet."""
 
+    @_builtins.property
+    def ranks(self) -> Global___Ranks: ...
     def __init__(
         self,
         *,
@@ -261,10 +264,11 @@ class Hello(_message.Message):
         uptime_ms: _builtins.int = ...,
         epoch: Global___Epoch | None = ...,
         copies: Global___Copies | None = ...,
+        ranks: Global___Ranks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "epoch", b"epoch", "inventory", b"inventory"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "epoch", b"epoch", "inventory", b"inventory", "ranks", b"ranks"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "copies", b"copies", "credential", b"credential", "epoch", b"epoch", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "copies", b"copies", "credential", b"credential", "epoch", b"epoch", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "ranks", b"ranks", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -716,7 +720,13 @@ class Heartbeat(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
+    PACE_SECONDS_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
+    pace_seconds: _builtins.float
+    """The interval from `Ack.pace_seconds`, once the agent keeps to it. An agent that is about to exit sends 0, unless
+    its machine is shutting down.
+    """
     @_builtins.property
     def images(self) -> Global___Images:
         """Set if the node's images have changed since they were last reported in a Hello or heartbeat."""
@@ -737,6 +747,10 @@ class Heartbeat(_message.Message):
     def copies(self) -> Global___Copies:
         """Set if the copies have changed. Sent before the result of a command that changed them."""
 
+    @_builtins.property
+    def ranks(self) -> Global___Ranks:
+        """Set if a rank or a holder has changed. Sent before the result of the command that changed it."""
+
     def __init__(
         self,
         *,
@@ -746,10 +760,12 @@ class Heartbeat(_message.Message):
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
         usage: Global___Usage | None = ...,
         copies: Global___Copies | None = ...,
+        pace_seconds: _builtins.float = ...,
+        ranks: Global___Ranks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1160,6 +1176,7 @@ class Command(_message.Message):
     OPEN_STREAM_FIELD_NUMBER: _builtins.int
     CLOSE_STREAM_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
+    SET_RANK_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
@@ -1203,6 +1220,10 @@ class Command(_message.Message):
     def open_stream(self) -> Global___OpenStream: ...
     @_builtins.property
     def close_stream(self) -> Global___CloseStream: ...
+    @_builtins.property
+    def set_rank(self) -> Global___Rank:
+        """Not journaled: the agent stores the rank itself, and the server has one such command in flight per address."""
+
     def __init__(
         self,
         *,
@@ -1225,12 +1246,13 @@ class Command(_message.Message):
         open_stream: Global___OpenStream | None = ...,
         close_stream: Global___CloseStream | None = ...,
         copy: _builtins.str = ...,
+        set_rank: Global___Rank | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1395,6 +1417,7 @@ class Start(_message.Message):
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _builtins.int
     UNMASKED_ENV_FIELD_NUMBER: _builtins.int
     PRIVATE_NETWORK_FIELD_NUMBER: _builtins.int
+    PROXY_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
@@ -1427,6 +1450,10 @@ class Start(_message.Message):
     """The job's replica number, passed as RM_MEMBER. 0 means 1."""
     time_limit_seconds: _builtins.float
     """The instance is stopped this long after its process starts. 0 means no limit."""
+    proxy: _builtins.bool
+    """Run the edge's proxy that `command` names, with the configuration in the file `proxy.conf`. The agent chooses the
+    arguments. Requires the driver `edge`.
+    """
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1499,10 +1526,11 @@ class Start(_message.Message):
         time_limit_seconds: _builtins.float = ...,
         unmasked_env: _abc.Iterable[_builtins.str] | None = ...,
         private_network: Global___PrivateNetwork | None = ...,
+        proxy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015
@@ -1611,8 +1639,8 @@ Global___File: _TypeAlias = File  # noqa: Y015
 
 @_typing.final
 class WriteFiles(_message.Message):
-    """Rewrite a running instance's files, remove those that are no longer listed, and send it a signal. Secrets are left
-    unchanged, and are listed without their text.
+    """Rewrite a running instance's files, remove those that are no longer listed, and send it a signal. A secret that is
+    listed without its text is left unchanged. The driver `traffic` is required for the others, and for the signal 0.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1620,8 +1648,13 @@ class WriteFiles(_message.Message):
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     signal: _builtins.int
+    revision: _builtins.str
+    """For a proxy, the revision of the new configuration. The command is REJECTED if the proxy's checker refuses it, and
+    APPLIED only once the proxy reports this revision.
+    """
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___File]: ...
     def __init__(
@@ -1630,10 +1663,11 @@ class WriteFiles(_message.Message):
         instance_id: _builtins.str = ...,
         files: _abc.Iterable[Global___File] | None = ...,
         signal: _builtins.int = ...,
+        revision: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "instance_id", b"instance_id", "signal", b"signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "instance_id", b"instance_id", "revision", b"revision", "signal", b"signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1739,6 +1773,7 @@ class Container(_message.Message):
     LOOPBACK_PORTS_FIELD_NUMBER: _builtins.int
     MOUNTS_FIELD_NUMBER: _builtins.int
     KEEP_IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
+    FLOATING_IP_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host. Empty selects the engine's default."""
     user: _builtins.str
@@ -1751,6 +1786,8 @@ class Container(_message.Message):
     """The image digest that earlier instances of this run used. If the registry no longer has it, the tag is used."""
     keep_image_volumes: _builtins.bool
     """Keep the image's own volumes until the job is deleted, instead of removing them with each instance."""
+    floating_ip: _builtins.str
+    """Publish the ports on this floating address too."""
     @_builtins.property
     def volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps a container path to a volume name, or to the absolute path of a directory that the agent shares.
@@ -1797,10 +1834,11 @@ class Container(_message.Message):
         loopback_ports: _abc.Iterable[_builtins.str] | None = ...,
         mounts: _abc.Mapping[_builtins.str, Global___Mount] | None = ...,
         keep_image_volumes: _builtins.bool = ...,
+        floating_ip: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "floating_ip", b"floating_ip", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2330,12 +2368,15 @@ class Ack(_message.Message):
     LOG_TAIL_FIELD_NUMBER: _builtins.int
     UNNEEDED_IMAGES_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
+    PACE_SECONDS_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     """Every report up to this sequence number has been stored."""
     heartbeat: _builtins.int
     """The sequence number of the latest stored heartbeat."""
     log_tail: _builtins.int
     """The sequence number of the latest stored log tail."""
+    pace_seconds: _builtins.float
+    """With `heartbeat`: the shorter interval that a job with failover needs, or 0."""
     @_builtins.property
     def unneeded_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The heartbeat's removable images that no job, template or spare pool refers to."""
@@ -2352,10 +2393,11 @@ class Ack(_message.Message):
         log_tail: _builtins.int = ...,
         unneeded_images: _abc.Iterable[_builtins.str] | None = ...,
         gone: _abc.Iterable[Global___JobFolder] | None = ...,
+        pace_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "heartbeat", b"heartbeat", "log_tail", b"log_tail", "seq", b"seq", "unneeded_images", b"unneeded_images"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "heartbeat", b"heartbeat", "log_tail", b"log_tail", "pace_seconds", b"pace_seconds", "seq", b"seq", "unneeded_images", b"unneeded_images"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2975,3 +3017,60 @@ class Mount(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Mount: _TypeAlias = Mount  # noqa: Y015
+
+@_typing.final
+class Ranks(_message.Message):
+    """---- floating addresses ----
+
+    All addresses that the node has a rank file for.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RANKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ranks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rank]: ...
+    def __init__(
+        self,
+        *,
+        ranks: _abc.Iterable[Global___Rank] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranks", b"ranks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Ranks: _TypeAlias = Ranks  # noqa: Y015
+
+@_typing.final
+class Rank(_message.Message):
+    """The agent writes `rank` to the address's file while one of `instances` is ready, and 0 otherwise."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IP_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    ip: _builtins.str
+    rank: _builtins.int
+    held: _builtins.bool
+    """In a report: the address is on one of the node's interfaces."""
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ip: _builtins.str = ...,
+        rank: _builtins.int = ...,
+        instances: _abc.Iterable[_builtins.str] | None = ...,
+        held: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "instances", b"instances", "ip", b"ip", "rank", b"rank"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Rank: _TypeAlias = Rank  # noqa: Y015

@@ -11,6 +11,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, Device
 from rmctl.resources.records.agent_report import Driver, Instance, InstanceState, Inventory, Nic
 from rmctl.resources.records.exits import CAUSES
+from rmctl.resources.records.floating import MAX_RANK, Rank
 from rmctl.resources.records.images import DIGEST
 from rmctl.resources.records.permissions import PERMISSIONS
 from rmctl.resources.records.resource_usage import Consumption
@@ -230,3 +231,12 @@ def _finite(field: str, value: float) -> float:
     if not math.isfinite(value):
         raise ValueError(f"{field}: expected a finite number")
     return value
+
+
+def rank_from_wire(message: wire.Rank) -> Rank:
+    rank = min(max(message.rank, 0), MAX_RANK)
+    return Rank(message.ip[:MAX_STRING_LENGTH], rank, tuple(message.instances), message.held)
+
+
+def rank_to_wire(rank: Rank) -> wire.Rank:
+    return wire.Rank(ip=rank.ip, rank=rank.rank, instances=rank.instances, held=rank.held)

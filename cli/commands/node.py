@@ -15,6 +15,7 @@ from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.patching import patch_all, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, nodes, wire_name
+from rmctl.cli.commands import node_address
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe, warn
@@ -90,6 +91,9 @@ def join(
         if listeners and all(map(_is_local, listeners)):
             print_info(LOCAL_ONLY)
     return 0
+
+
+app.command("address")(node_address.address)
 
 
 @app.command("lost")

@@ -45,11 +45,14 @@ from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.controllers.plugins.host import PluginHost as Plugins
 from rmctl.controllers.providers.agent_commands import Command
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
+from rmctl.controllers.providers.certificates import CertificateDriver
+from rmctl.controllers.providers.elastic_ips import ElasticIpDriver
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.message_delivery import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, TIMER_SLACK_SECONDS
@@ -132,11 +135,19 @@ class Server:
         self._catalogs = CatalogRefresh(self._store, self._environment, catalog_sources(clouds))
         backup = settings.backup if settings.effects == "apply" else None
         self._backups = ServerBackups(self._store, self._environment, directory, backup) if backup else None
+        self._certificates = CertificateDriver(self._store, self._secrets, self._environment)
+        aws = next((cloud for cloud in clouds if cloud.provider == "aws"), None)
+        others: tuple[EffectDriver, ...] = (
+            *machine_drivers,
+            self._message_driver(),
+            self._certificates,
+            ElasticIpDriver(getattr(aws, "calling", None)),
+        )
         self._manager = Manager(
             self._store,
             self._environment,
             {controller.kind: controller for controller in CONTROLLERS},
-            [failpoint.wrap(driver), *map(failpoint.wrap, machine_drivers), failpoint.wrap(self._message_driver())],
+            [failpoint.wrap(driver), *map(failpoint.wrap, others)],
             effect_workers=settings.effect_workers,
             gather_seconds=GATHER_SECONDS,
             timer_slack_seconds=TIMER_SLACK_SECONDS,
@@ -180,6 +191,7 @@ class Server:
         await asyncio.to_thread(self._manager.take_over)  # must run first, or it would void the definitions' claims
         await asyncio.to_thread(self._definitions.start)
         await asyncio.to_thread(self._audit.prepare)
+        await asyncio.to_thread(self._certificates.prune)
         await asyncio.to_thread(self._manager.start)
         self._audit.start()
         self._catalogs.start()

@@ -17,6 +17,7 @@ from rmctl.controllers.admission.expanded_jobs import (
 )
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_own_pool, check_pool, not_found
+from rmctl.controllers.admission.traffic import check_claims
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.controllers.workloads.array_fields import change_errors
 from rmctl.controllers.workloads.expansion import ExpectedJob
@@ -44,7 +45,7 @@ def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWa
     except Invalid as invalid:
         return [*problems, *invalid.errors]
     warnings += _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs) + _volume_owners(spec, lookups.stored(ref))
-    return [*problems, *warnings]
+    return [*problems, *warnings, *check_claims(ref, spec, lookups)]
 
 
 def _service_name_conflict(ref: Ref, lookups: Lookups) -> list[FieldError]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Claim
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError
@@ -53,6 +54,18 @@ class Lookups(Protocol):
 
     def experiment(self, name: str) -> bool:
         """Return True if the experiment is enabled in the server settings."""
+        ...
+
+    def specs(self, kind: str) -> Mapping[str, Document]:
+        """Return the specs of a cluster-wide kind, by name."""
+        ...
+
+    def claimants(self, claim: Claim) -> Sequence[Ref]:
+        """Return the bundles that name this host, port or address."""
+        ...
+
+    def routes_except(self, bundle: Ref) -> frozenset[str]:
+        """Return the hosts and ports that other bundles claim."""
         ...
 
     def fenced_jobs(self, pool: str) -> Iterable[str]:

@@ -18,6 +18,7 @@ from rmctl.controllers.admission.missing_references import check_own_pool, not_f
 from rmctl.controllers.workloads.service_jobs import expand_service, in_service, template_name
 from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
 from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid
 
@@ -29,6 +30,10 @@ NO_ADDRESSES = "node services cannot reference job addresses"
 
 def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> ErrorsAndWarnings:
     """Validate a node service by the same rules as a bundle that contains its job."""
+    stored = lookups.stored(ref)
+    if spec.proxy is not None or (isinstance(stored, NodeServiceSpec) and stored.proxy is not None):
+        is_restart = isinstance(stored, NodeServiceSpec) and updated(spec, restarted_at=stored.restarted_at) == stored
+        return [] if is_restart else [FieldError("spec.proxy", "the edge manages its proxies", "rmctl edit edge NAME")]
     if not lookups.experiment(NODE_SERVICES):
         return [FieldError("kind", NOT_ENABLED, ENABLE, code="experimentalNotEnabled")]
     bundle_ref = Ref("bundle", ref.name, PROJECT)

@@ -26,6 +26,7 @@ from rmctl.placement import (
     node_devices,
     permission_label,
 )
+from rmctl.placement.request import TRAFFIC
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
@@ -33,7 +34,7 @@ from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
 from rmctl.resources.names import capability_problem
 from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.machine import planned_gpus
-from rmctl.resources.records.permissions import granted_permissions
+from rmctl.resources.records.permissions import EDGE, granted_permissions
 from rmctl.resources.tier_catalog import TierCatalog
 
 GPU = "gpu"
@@ -75,6 +76,8 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         ENV_REFERENCES: True,
         STREAMS: True,
         VOLUMES_DRIVER: True,
+        TRAFFIC: True,
+        EDGE: EDGE in machine.allow or not machine.containers_only,
         CONTAINER: machine.containers,
     }
     drivers = [driver for driver, is_enabled in enabled.items() if is_enabled]

@@ -16,6 +16,7 @@ from rmctl.controllers.scheduling.queue_totals import queue_status
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import FleetView
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
@@ -29,6 +30,7 @@ from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.image_pin import ImagePin
@@ -40,8 +42,10 @@ from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskSta
 from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, tasks
+from rmctl.store.auth import certificates
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, survival, volumes
 from rmctl.store.capacity.survival import Verdict
+from rmctl.store.cluster import servers, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs, scheduled_backups
 from rmctl.store.pauses import PAUSED
@@ -108,6 +112,17 @@ class FleetReader(Reader):
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)
+
+    def server_of(self, node: str) -> servers.Server | None:
+        """Return the server that holds the node's stream, if the database is shared."""
+        holder = streams.find_server(self._tx, node) if self._tx.server else None
+        return next((server for server in servers.list_all(self._tx) if server.id == holder), None) if holder else None
+
+    def certificate(self, name: str) -> StoredCertificate | None:
+        return certificates.find(self._tx, name)
+
+    def acme_account(self) -> Document | None:
+        return certificates.find_account(self._tx)
 
     def devices(self, node: str) -> Sequence[Device]:
         """Return the node's devices as seen by the placer, in the order reported by the node."""

@@ -21,7 +21,7 @@ AWAITED_STATE: dict[str, Callable[[Any], object]] = {
     **dict.fromkeys(("pool", "bundle", "node-service"), lambda resource: resource.generation),
 }
 """What a waiting job depends on, for the kinds whose status also holds totals. For other kinds, any write counts."""
-CLUSTER_KINDS = ("node/", "drain/", "pool/", "node-service/")
+CLUSTER_KINDS = ("node/", "drain/", "pool/", "node-service/", "address/")
 
 
 class Waiters:

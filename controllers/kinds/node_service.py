@@ -97,7 +97,7 @@ class NodeServiceController:
         ]
         name = template_name(resource.name, resource.spec)
         template = reader.by_name(Template, name, PROJECT)
-        used = [template] if template is not None and not template.deleting else []
+        used = [template] if template is not None and not (template.deleting or resource.spec.proxy) else []
         return NodeServiceView(
             nodes,
             {job.name: summarized(job) for job in reader.owned(Job, resource.uid)},

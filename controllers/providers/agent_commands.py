@@ -30,6 +30,7 @@ from rmctl.resources.kinds.job_parameters import parameter_text
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import name_of
 from rmctl.resources.records.task_rows import TaskRow
 
@@ -62,6 +63,10 @@ PLACEMENT_FIELDS = {
     "count",
     "retried_at",
     "rerun_at",
+    "replica",
+    "failover_seconds",
+    "on_demotion",
+    "routed",
 }
 """Job spec fields that are omitted from a start request, so that changing them does not alter its fingerprint."""
 
@@ -268,6 +273,18 @@ class WriteFiles:
     instance: str
     files: tuple[File, ...]
     signal: int
+    """0 sends no signal."""
+    revision: str = ""
+    """For a proxy, the revision that it must report before the command counts as applied."""
+
+
+@dataclass(frozen=True)
+class SetRank:
+    """Set the node's rank for a floating address."""
+
+    effect: str
+    fingerprint: str
+    rank: Rank
 
 
 @dataclass(frozen=True)
@@ -322,6 +339,7 @@ Command = (
     | CloseStream
     | Handover
     | WriteFiles
+    | SetRank
     | PullImage
     | ReadOutput
     | CopyCommand
@@ -371,8 +389,15 @@ def stop_command(effect: EffectRecord) -> StopJob:
 
 
 def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteFiles:
-    number = Signals[f"SIG{effect.request['signal']}"]
-    return WriteFiles(effect.id, effect.fingerprint, effect.request["instance"], files, int(number))
+    request = effect.request
+    number = Signals[f"SIG{request['signal']}"] if request["signal"] else 0
+    revision = request.get("table", {}).get("revision", "")
+    return WriteFiles(effect.id, effect.fingerprint, request["instance"], files, int(number), revision)
+
+
+def set_rank_command(effect: EffectRecord) -> SetRank:
+    request = effect.request
+    return SetRank(effect.id, effect.fingerprint, Rank(request["ip"], request["rank"], tuple(request["instances"])))
 
 
 def pull_request(job: Job) -> Document:

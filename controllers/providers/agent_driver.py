@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Protocol
 
@@ -19,12 +20,14 @@ from rmctl.controllers.providers.agent_commands import (
     StartSlots,
     handover_command,
     pull_command,
+    set_rank_command,
     start_command,
     start_prepared_command,
     stop_command,
     write_files_command,
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
+from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, instances_of, slot_commands
 from rmctl.controllers.providers.volume_commands import (
     COPY_EFFECTS,
@@ -58,6 +61,7 @@ PAUSE, APPLY, RESUME = "PauseOutput", "ApplyPosition", "ResumeOutput"
 """The steps of a handover, in which one instance of a job takes over another's output."""
 HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
 WRITE = "WriteFiles"
+SET_RANK = "SetRank"
 PULL = "PullImage"
 """An image pull. The agent does not block on it, but responds with `Deferred` and its progress until it completes."""
 CHECK = "CheckProgram"
@@ -238,6 +242,7 @@ class AgentDriver:
             ),
             PULL: "condition",
             CHECK: "condition",
+            SET_RANK: "condition",
         }
     )
     """Resending a command is safe.
@@ -268,7 +273,7 @@ class AgentDriver:
             return Absent()  # resending is harmless, and reports the progress
         if effect.kind in (START_SLOTS, RUN_TASKS):
             return self._observe_slots(effect, reader)
-        if effect.kind in COPY_EFFECTS:
+        if effect.kind in (*COPY_EFFECTS, SET_RANK):
             node = reader.find(Ref("node", effect.target))
             is_gone = node is None or node.status.phase in ENDED
             return Rejected(f"{effect.target} no longer exists", CANCELLED) if is_gone else Absent()
@@ -346,10 +351,10 @@ class AgentDriver:
                 case "StopJob":
                     return stop_command(effect)
                 case "WriteFiles":
-                    files = files_of(
-                        effect.request, self._texts, lambda _field, _secret_key: ""
-                    )  # secrets are unchanged
-                    return files if isinstance(files, Deferred) else write_files_command(effect, files)
+                    files = self._files(effect)
+                    return files if isinstance(files, Deferred | Rejected) else write_files_command(effect, files)
+                case "SetRank":
+                    return set_rank_command(effect)
                 case "PullImage":
                     login = self._login(effect, effect.request.get("login"))
                     if isinstance(login, Deferred):
@@ -388,9 +393,9 @@ class AgentDriver:
         return CheckProgram(effect.id, effect.fingerprint, start) if effect.kind == CHECK else start
 
     def _files(self, effect: EffectRecord) -> tuple[File, ...] | Deferred | Rejected:
-        files = files_of(
-            effect.request, self._texts, lambda field, secret_key: self._secret_value(effect, field, secret_key)
-        )
+        if "table" in effect.request:
+            return proxy_files(effect.request["table"], self._secrets or (lambda *_: None))
+        files = files_of(effect.request, self._texts, partial(self._secret_value, effect))
         if isinstance(files, Deferred):
             return files
         excess = sum(len(file.text.encode()) for file in files if file.secret) - MAX_SECRET_BYTES
@@ -425,7 +430,7 @@ def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     """Set an Applied response's reference to the instance or image that the effect targets."""
     if effect.kind in (PAUSE, *COPY_EFFECTS) or not isinstance(response, Applied):
         return response
-    if effect.kind in (START_SLOTS, RUN_TASKS):
+    if effect.kind in (START_SLOTS, RUN_TASKS, SET_RANK):
         return Applied(effect.key)
     return Applied(effect.request["image" if effect.kind == PULL else "instance"], response.detail)
 

@@ -30,7 +30,8 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
             continue
         value: str | Deferred | None
         if file.secret is not None and file.key is not None:
-            value = secret(f"files.{path}", {"secret": file.secret, "key": file.key})
+            is_sent = file.reload or "spec" in request  # a running instance keeps the other secrets
+            value = secret(f"files.{path}", {"secret": file.secret, "key": file.key}) if is_sent else ""
         else:
             value = texts(file.digest or "")
         if value is None:
@@ -60,4 +61,4 @@ def _listed(request: Document, entry: str, *, ready: bool) -> list[Mapping[str, 
 def known_values(request: Document) -> Mapping[str, str]:
     """Return the values of the `${…}` references that the server expands. The node expands all other references."""
     run = {RUN_TIME: request["runTime"]} if "runTime" in request else {}
-    return {**request.get("values", {}), **run}
+    return {**request.get("values", {}), **request.get("replica", {}), **run}

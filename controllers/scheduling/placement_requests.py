@@ -31,7 +31,7 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
-from rmctl.placement.request import ANY_VALUE, NO_FORBID, SparePreference
+from rmctl.placement.request import ANY_VALUE, NO_FORBID, TRAFFIC, SparePreference
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -41,7 +41,9 @@ from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.copies import VOLUMES_DRIVER
+from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.images import short_reference
+from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
 from rmctl.resources.values import cache_last
 
@@ -189,7 +191,9 @@ def _reservation_capabilities(spec: ReservationSpec) -> tuple[str, ...]:
 
 def _agent_labels(*group: JobSpec) -> dict[str, str]:
     """Return the labels for the drivers and permissions that these jobs need."""
-    labels = {driver_label(CONTAINER if spec.image else PROCESS): ANY_VALUE for spec in group}
+    labels = {driver_label(CONTAINER if spec.image else EDGE if spec.proxy else PROCESS): ANY_VALUE for spec in group}
+    labels |= {driver_label(TRAFFIC): ANY_VALUE for spec in group if spec.needs_traffic_agent}
+    labels |= {driver_label(address_driver(spec.floating_ip)): ANY_VALUE for spec in group if spec.floating_ip}
     labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}
     labels |= {driver_label(CONTAINER_OPTIONS): ANY_VALUE for spec in group if spec.needs_container_options}
     labels |= {driver_label(ENV_REFERENCES): ANY_VALUE for spec in group if spec.has_secrets_in_env}

@@ -82,9 +82,9 @@ class Proceed:
 
 @dataclass(frozen=True)
 class Wait:
-    reason: Literal["RunningToCompletion", "Busy", "LastReady"]
+    reason: Literal["RunningToCompletion", "Busy", "LastReady", "Active"]
     job: Job
-    """The blocking job, which is still running, holds a permit, or is not ready."""
+    """The blocking job, which is still running, holds a permit, is not ready, or is about to take over."""
 
 
 def may_disrupt(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
@@ -126,7 +126,29 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
             return Wait("Busy", same_group[0])
         if request.cause != "addresses":  # the peers may be down because they have the old address too
             return Wait("LastReady", peers[0])
+    if (successor := _find_successor(job, others, peers, request)) is not None:
+        return Wait("Active", successor)
     return Proceed(leaves_none_ready=is_last)
+
+
+def _find_successor(job: Job, others: Sequence[Job], peers: Sequence[Job], request: Request) -> Job | None:
+    """Return the job's counterpart if stopping the job would disable the active replica, and the standby is fit.
+
+    A restart for new addresses causes no switch, or two bundles that refer to each other would never stop switching.
+    """
+    replica, role = job.spec.replica, job.spec.role
+    if replica is None or not replica.vital or job.spec.is_standby or job.spec.failover_seconds is None:
+        return None
+    if request.overlap or request.urgency >= Urgency.FORCED or request.cause in ("reload", "addresses"):
+        return None
+    vital = [other for other in others if other.spec.is_standby and other.spec.replica and other.spec.replica.vital]
+    available = {
+        other.spec.entry: other for other in vital if is_available(other) and other.spec.active and not other.deleting
+    }
+    is_needed = not any(peer.spec.role == role and is_available(peer) for peer in peers)
+    return (
+        available.get(job.spec.entry) if is_needed and all(other.spec.entry in available for other in vital) else None
+    )
 
 
 def is_available(job: Job) -> bool:
@@ -242,6 +264,8 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"
             return f"{name} is {ACTIVITY[activity]} and must {end} first"
+        case "Active":
+            return f"its replica is active, so the bundle first switches to {name}"
         case "LastReady":
             override = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
             return f"it is the last ready job, and {name} is not ready; use {override} to proceed anyway"

@@ -17,6 +17,7 @@ from rmctl.controllers.workloads.replica_fields import (
     separation_problems,
     sharing_entries,
 )
+from rmctl.controllers.workloads.traffic_fields import failover_seconds, traffic_problems
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
@@ -28,7 +29,9 @@ from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, n
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references, reference_of
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.labels import (
+    ADDRESS_LABEL,
     BUNDLE_LABEL,
+    FAILOVER_LABEL,
     HAS_DEPENDENCIES,
     SCHEDULE_LABEL,
     USES_OTHERS,
@@ -36,6 +39,7 @@ from rmctl.resources.labels import (
     after_label,
     uses_label,
 )
+from rmctl.resources.model import updated
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -59,6 +63,7 @@ ENTRY_ONLY_FIELDS = (
     "runToCompletion",
     "gang",
     "startDateTime",
+    "routes",
 )
 PROCESS_FIELDS = {
     "command",
@@ -74,6 +79,7 @@ PROCESS_FIELDS = {
     "network",
     "bundle_volumes",
     "used_volumes",
+    "address",
 }
 FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """The failure policy fields. Changing them does not restart a running instance."""
@@ -176,7 +182,15 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
     ]
     expected = [_with_reference_labels(replace(job, texts=texts) if texts else job) for job in expected]
     expected = [_with_dependencies(job, expected) if job.spec.after else job for job in expected]
+    if (seconds := failover_seconds(spec, (job.spec for job in expected))) is not None:
+        expected = [_with_failover(job, seconds) for job in expected]
     errors += [error for job in expected for error in _without_port(job)]
+    errors += [
+        FieldError(f"spec.jobs[{job.entry}].{field}", problem)
+        for job in expected
+        if job.spec.member == 1
+        for field, problem in traffic_problems(spec.jobs[job.entry], job.spec, job.texts_with_references())
+    ]
     errors += [
         FieldError(f"spec.jobs[{job.entry}].{field}", problem)
         for job in expected
@@ -335,6 +349,7 @@ def _job(
         JOB_LABEL: key.job,
         TEMPLATE_LABEL: document["template"],
         **({USES_VOLUMES: "true"} if parsed.used_volumes else {}),
+        **({ADDRESS_LABEL: parsed.address} if parsed.address else {}),
         **({SCHEDULE_LABEL: "true"} if parsed.is_cron else {}),
     }
     return ExpectedJob(key, index, document, parsed, labels)
@@ -356,6 +371,14 @@ def _with_dependencies(job: ExpectedJob, jobs: Iterable[ExpectedJob]) -> Expecte
         return job
     spec = job.spec.model_copy(update={"address_in_use": True})
     return replace(job, document={**job.document, "addressInUse": True}, spec=spec)
+
+
+def _with_failover(job: ExpectedJob, seconds: float) -> ExpectedJob:
+    document, spec = (
+        job.document | _normalize({"failoverSeconds": seconds}),
+        updated(job.spec, failover_seconds=seconds),
+    )
+    return replace(job, document=document, spec=spec, labels={**job.labels, FAILOVER_LABEL: "true"})
 
 
 def _without_port(job: ExpectedJob) -> Iterator[FieldError]:
@@ -405,6 +428,8 @@ def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:
                 f"files.{path}.ready",
                 "`true` requires reloadSignal (HUP, USR1 or USR2), which notifies the job when the list changes",
             )
+        if file.reload and spec.reload_signal is None:
+            yield f"files.{path}.reload", "`true` requires reloadSignal (HUP, USR1 or USR2)"
         if path.startswith("/") and spec.image is None:
             yield "files", f'"{path}" must be relative to the job directory; an absolute path requires an image'
         elif spec.container is not None and path in spec.container.volumes:
@@ -426,6 +451,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "coLocateWith": sorted(rules.together[job] - {job}) or None,
         "separateFrom": sorted(rules.separate[job]) or None,
         "count": entry.count if entry.tasks is not None and "count" in entry.model_fields_set else None,
+        "routed": bool(entry.routes) or None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
         "runToCompletion": entry.run_to_completion or _is_legacy_run(spec, entry) or None,
@@ -594,7 +620,13 @@ def _files_of_run(spec: JobSpec) -> Document:
     if spec.reload_signal is None:
         return {path: file.content for path, file in spec.files.items()}
     return {
-        path: file.content if file.digest is None else "readOnly" if file.read_only else "text"
+        path: ["secret", file.read_only]
+        if file.reload
+        else file.content
+        if file.digest is None
+        else "readOnly"
+        if file.read_only
+        else "text"
         for path, file in spec.files.items()
         if file.digest is None or path.startswith("/")
     }

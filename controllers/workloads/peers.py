@@ -25,10 +25,14 @@ def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
 
 def after_backup(job: Job, siblings: Iterable[Job], verdict: Proceed | Wait) -> Proceed | Wait:
     """Make a primary yield the permit to a backup job that is also waiting to restart for new addresses."""
-    if isinstance(verdict, Wait) or not verdict.needs_permit or verdict.exempt or job.spec.role != "primary":
+    if isinstance(verdict, Wait) or not verdict.needs_permit or verdict.exempt or _goes_first(job.spec):
         return verdict
-    backups = (other for other in siblings if (other.spec.role, other.spec.entry) == ("backup", job.spec.entry))
+    backups = (other for other in siblings if other.spec.entry == job.spec.entry and _goes_first(other.spec))
     return next((Wait("Busy", backup) for backup in backups if _awaits_address_restart(backup)), verdict)
+
+
+def _goes_first(spec: JobSpec) -> bool:
+    return spec.role == "backup" if spec.failover_seconds is None else spec.is_standby
 
 
 def _awaits_address_restart(job: Job) -> bool:

@@ -99,7 +99,7 @@ def _state(job: Job) -> State:
     status = job.status
     if status.deferred is not None and status.deferred.cause != "move":
         reason = status.deferred.reason
-        return "busy" if reason == "Busy" else "lastReady" if reason == "LastReady" else "unready"
+        return "busy" if reason in ("Busy", "Active") else "lastReady" if reason == "LastReady" else "unready"
     ready = conditions.find(status.conditions, "Ready")
     is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
     return "ready" if is_ready else "unready"

@@ -14,6 +14,8 @@ from rmctl.resources.kinds.node import Node, NodeStatus
 from rmctl.resources.kinds.node_service import NEVER_DROPPED, NodeServiceSpec
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.labels import PROXY_LABEL
+from rmctl.resources.model import updated
 from rmctl.resources.validation import FieldError, Invalid
 
 ENTRY, FIELD = "spec.jobs[0]", "spec.job"
@@ -33,7 +35,10 @@ def expand_service(name: str, spec: NodeServiceSpec, templates: Mapping[str, Tem
         raise Invalid([in_service(error) for error in invalid.errors]) from None
     if job.spec.requirements.on_runtime_failure == "drop":
         raise Invalid([FieldError(f"{FIELD}.requirements.onRuntimeFailure", NEVER_DROPPED)])
-    return job
+    if spec.proxy is None:
+        return job
+    document, labels = job.document | {"proxy": spec.proxy}, {**job.labels, PROXY_LABEL: "true"}
+    return replace(job, document=document, spec=updated(job.spec, proxy=spec.proxy), labels=labels)
 
 
 def bundle_of(name: str, spec: NodeServiceSpec) -> BundleSpec:

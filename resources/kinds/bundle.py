@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.errors import InvalidField
+from rmctl.resources.kinds.failover import Active, Failover, Role
 from rmctl.resources.kinds.job_entry import (
     MAX_JOBS_PER_BUNDLE,
     MAX_VOLUMES,
@@ -26,6 +27,7 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 
 Flag = Literal["allow", "forbid"]
+Claim = tuple[Literal["route", "address"], str]
 
 
 class ResiliencePolicy(Frozen):
@@ -97,6 +99,9 @@ class BundleSpec(Spec):
     resilience_policy: ResiliencePolicy | None = None
     """If set, even to `{}`, a backup replica of all jobs also runs. If the rules cannot all be satisfied, the backup is
     placed so as to violate as few as possible, and the `ResilienceDegraded` condition lists the violations."""
+    failover: Failover | None = None
+    """Switch to the standby as soon as the active replica cannot serve, and before an update or a move stops it.
+    Requires `resiliencePolicy`. On by default if a job has `routes` or `address`, unless the jobs keep data."""
     intra_replica_placement: IntraReplicaPlacement = IntraReplicaPlacement()
     """Placement of a replica's jobs relative to each other."""
     network: Literal["private"] | None = None
@@ -174,6 +179,25 @@ class BundleSpec(Spec):
                 raise InvalidField(f"volumes[{index}].use", problem)
         return self
 
+    @model_validator(mode="after")
+    def _traffic(self) -> BundleSpec:
+        if self.failover is not None and self.failover.enabled and self.resilience_policy is None:
+            raise InvalidField("failover", "requires resiliencePolicy, which adds the replica to switch to")
+        seen: set[Claim] = set()
+        for field, claim in self.claims():
+            if claim in seen:
+                raise InvalidField(field, f'"{claim[1]}" is already used in this bundle')
+            seen.add(claim)
+        return self
+
+    def claims(self) -> Iterator[tuple[str, Claim]]:
+        """Yield each host, port and address that the bundle uses, with its field."""
+        for index, entry in enumerate(self.jobs):
+            for number, route in enumerate(entry.routes):
+                yield f"jobs[{index}].routes[{number}].{'host' if route.host else 'listen'}", ("route", route.claim)
+            if entry.address is not None:
+                yield f"jobs[{index}].address", ("address", entry.address)
+
     @property
     def volume_names(self) -> tuple[str, ...]:
         return tuple(volume.name for volume in self.volumes)
@@ -223,6 +247,8 @@ class Rollout(RolloutProgress):
     """The number of jobs that are running the new spec."""
     total: int = 0
     """The total number of jobs in the rollout."""
+    first: Role = "backup"
+    """The replica that `backupFirst` updates first. With `failover`, it is the standby when the rollout began."""
 
 
 class Broken(Frozen):
@@ -246,6 +272,8 @@ class BundleStatus(Status):
     """2 with a backup replica, otherwise 1."""
     jobs: JobCounts = JobCounts()
     """Job totals across both replicas."""
+    active: Active | None = None
+    """The replica that serves. Unset if the bundle has never had a backup."""
     members: dict[Text, MemberCounts] = Field(default_factory=dict)
     """Totals for each entry with `count`, by entry name."""
     uses: tuple[Text, ...] = ()

@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Flag
+from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, TimeLimit, Work
 from rmctl.resources.kinds.job_files import JobFile
@@ -135,6 +136,20 @@ class JobSpec(Work, Spec):
     peers: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
     """The current addresses of the jobs that this job references, keyed by reference. The job does not start until all
     of them have an address."""
+    replica: ReplicaState | None = None
+    """Whether the job's replica is active. Set only for a job that depends on it."""
+    failover_seconds: Number | None = None
+    """The bundle's `failover.afterSeconds`, if it has failover."""
+    on_demotion: Literal["keep", "restart"] = "keep"
+    """The entry's `onDemotion`."""
+    routed: Bool = False
+    """Whether the entry has `routes`."""
+    address: Text | None = None
+    """The entry's `address`."""
+    floating_ip: Text | None = None
+    """The IP of that address, unless it is an Elastic IP."""
+    proxy: Text | None = None
+    """For a job of the edge, what it serves: `http`, or a port such as `9000/udp`."""
     node_service: Bool = False
     """Whether a node service owns the job."""
     placing_stopped: Bool = False
@@ -153,6 +168,15 @@ class JobSpec(Work, Spec):
     def entry(self) -> str:
         """The name of the bundle entry that the job was created from, such as `web` for its second job, `web-2`."""
         return self.job_name.removesuffix(f"-{self.member}") if self.member > 1 else self.job_name
+
+    @property
+    def is_standby(self) -> bool:
+        return self.replica is not None and self.replica.state == "standby"
+
+    @property
+    def needs_traffic_agent(self) -> bool:
+        """Whether the job's files change in a way that only agents with the `traffic` driver implement."""
+        return any(file.replica or file.reload for file in self.files.values())
 
     @property
     def rank(self) -> int:
@@ -517,6 +541,7 @@ class Permit(Frozen):
 DeferralReason = Literal[
     "Busy",
     "LastReady",
+    "Active",
     "RunningToCompletion",
     "NoFit",
     "NoImage",
@@ -576,6 +601,7 @@ class Deferral(Frozen):
     """The operation that is postponed."""
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
+    `Active`: its bundle is switching to the standby first.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoProgram`, `NoSecret`: the new
     instance would be unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress.
     `FilesRefused`, `ReplacementFailed`: the change has failed. `WaitingForJob`, `DependencyFailed`: its `after` is not
@@ -601,7 +627,7 @@ class PendingStop(Frozen):
     since: Instant
     """When the instance was removed from the ready lists."""
     waiting_for: tuple[str, ...] = ()
-    """The jobs that have not been signalled yet, as BUNDLE/ROLE/JOB."""
+    """The jobs that have not been signalled yet, as BUNDLE/ROLE/JOB, and the routes or address that still use it."""
     signalled_at: Instant | None = None
     """When all of those jobs were confirmed as signalled. The instance is stopped one second later."""
 
@@ -646,6 +672,10 @@ class JobStatus(Status):
     ready_lists: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
     """The addresses in the current instance's files with `ready: true`, by entry. An address is listed from the time it
     is sent until the instance has been signalled with a list that omits it."""
+    proxied: dict[Text, Text] = Field(default_factory=dict)
+    """For a job of the edge, the revision of each route that its proxy is known to be using."""
+    active_instance: str | None = None
+    """With `onDemotion: restart`, the latest instance that has run while its replica was active."""
     pending_stops: tuple[PendingStop, ...] = ()
     """The instances that will be stopped once other jobs have reloaded their ready lists."""
     gpu_index: int | None = None

@@ -28,6 +28,7 @@ from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_files import Files, ReloadSignal, Revision
 from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
+from rmctl.resources.kinds.route import MAX_HOSTS, RouteEntry
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
 from rmctl.resources.quantities import milli
@@ -657,6 +658,13 @@ class JobEntry(GivenWork):
     """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
     schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None
     """Makes the job a cron job, which runs at these times in the primary replica only."""
+    routes: Annotated[tuple[RouteEntry, ...], Field(max_length=MAX_HOSTS)] = ()
+    """The host names and ports that the edge forwards to the entry's ready jobs in the active replica."""
+    address: JobName | None = None
+    """The name of an address that follows the entry's ready job in the active replica. `${address}` is its IP."""
+    on_demotion: Literal["keep", "restart"] = "keep"
+    """What happens to a running job when its replica becomes the standby. `restart` closes its connections, so that
+    clients reconnect without waiting for their own timeout. Requires `failover`."""
     requirements: PartialRequirements = PartialRequirements()
     """The resources that the job needs, and its failure policy. If set, it replaces the template's `requirements`,
     except that `requiredCapacity` and `onRuntimeFailure` are still inherited."""

@@ -13,7 +13,7 @@ from rmctl.resources.errors import InvalidField
 from rmctl.resources.model import Bool, Count, Frozen, Text, describe_type, quoted
 from rmctl.resources.records.blobs import BLOB_DIGEST, ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
-from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
+from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, REPLICA, reference_names, with_values
 
 KIB = 1024
 MAX_BUNDLE_BYTES = 64 * KIB
@@ -56,6 +56,9 @@ class FileSource(Frozen):
     revision: Revision | None = None
     """An opaque string, such as the key's digest in `rmctl secret list`. Changing it restarts the job, which then
     reads the secret's current value."""
+    reload: Bool = False
+    """With `secret`, a new `revision` rewrites the file and sends `reloadSignal` instead of restarting the job.
+    Requires `mask: false`, because only the value that an instance was started with can be masked."""
     read_only: Bool = False
     """Prevent the container from changing the file. Requires an absolute path, where a `blob` is always read-only."""
 
@@ -71,6 +74,8 @@ class FileSource(Frozen):
             raise ValueError(EXPECTED)
         if self.secret is None and (self.revision is not None or not self.mask):
             raise InvalidField("revision" if self.mask else "mask", "requires secret and key")
+        if self.reload and self.mask:
+            raise InvalidField("reload", "requires secret, key and mask: false; a reloaded value cannot be masked")
         if self.blob is not None and not BLOB_DIGEST.fullmatch(self.blob):
             raise InvalidField("blob", f"expected sha256: and 64 lowercase hex digits, got {quoted(self.blob)}")
         if self.each is not None and self.text is None:
@@ -110,6 +115,8 @@ class JobFile(Frozen):
     """The name of a job entry. The text is repeated for each of its jobs."""
     ready: Bool = False
     """Whether the text is repeated only for ready jobs."""
+    replica: Bool = False
+    """Whether the text refers to `${replica.state}` or `${replica.term}`."""
     secret: Text | None = None
     """The secret whose value is the content of the file."""
     key: Text | None = None
@@ -118,6 +125,8 @@ class JobFile(Frozen):
     """Whether the secret's value is masked in the job's output."""
     revision: Text | None = None
     """The secret's revision, as given in the manifest."""
+    reload: Bool = False
+    """Whether a new revision is written to a running instance."""
     read_only: Bool = False
     """Whether a text or secret file is mounted read-only."""
     template: Text | None = None
@@ -241,6 +250,7 @@ def to_job_file(source: FileSource, template: str | None = None) -> JobFile:
             key=source.key,
             mask=source.mask,
             revision=source.revision,
+            reload=source.reload,
             read_only=source.read_only and source.blob is None,
             template=template,
         )
@@ -252,6 +262,7 @@ def to_job_file(source: FileSource, template: str | None = None) -> JobFile:
         fill=fill,
         each=source.each,
         ready=source.ready,
+        replica=fill and not set(REPLICA).isdisjoint(reference_names(source.text)),
         read_only=source.read_only,
         template=template,
     )

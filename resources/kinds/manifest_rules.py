@@ -18,9 +18,11 @@ from rmctl.resources.names import key_problem
 from rmctl.resources.records.images import is_reference
 from rmctl.resources.resource import Spec
 from rmctl.resources.substitution import (
+    FLOATING_ADDRESS,
     NODE_ADDRESS,
     OWN_PORT,
     PARAMETER,
+    REPLICA,
     RUN_TIME,
     SECRET_VARIABLE,
     TASK_INDEX,
@@ -28,7 +30,7 @@ from rmctl.resources.substitution import (
 )
 from rmctl.resources.validation import FieldError
 
-KNOWN = (NODE_ADDRESS, OWN_PORT, RUN_TIME, TASK_INDEX)
+KNOWN = (NODE_ADDRESS, OWN_PORT, RUN_TIME, TASK_INDEX, FLOATING_ADDRESS)
 """References with a fixed name."""
 REPLACED = f"${{{PARAMETER}NAME}}, ${{{SECRET_VARIABLE}NAME}}, {', '.join(f'${{{name}}}' for name in KNOWN)}, {FORMS}"
 
@@ -108,6 +110,9 @@ def _job_findings(work: Work) -> Iterator[Finding]:
             if name.startswith(SECRET_VARIABLE):
                 if field.startswith("files."):
                     yield Finding(field, text, f"${{{name}}} is only available in command, env and probes; {escaped}")
+            elif name in REPLICA:
+                if not field.startswith("files."):
+                    yield Finding(field, text, f"${{{name}}} changes while the job runs, so only files can use it")
             elif name not in KNOWN and not name.startswith(PARAMETER) and job_reference(name) is None:
                 message = f"unknown reference ${{{name}}}: only {REPLACED} are substituted; {escaped}"
                 yield Finding(field, text, message)

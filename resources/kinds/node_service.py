@@ -92,6 +92,8 @@ class NodeServiceSpec(Spec):
     """Set by `rmctl restart`. A later time triggers a rolling restart of the jobs."""
     job: ServiceJob
     """The job that each selected node runs."""
+    proxy: Text | None = None
+    """Set by the edge on its own services: `http`, or a port such as `9000/udp`."""
 
     @model_validator(mode="before")
     @classmethod

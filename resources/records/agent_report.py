@@ -11,7 +11,9 @@ from typing import Literal
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.records.floating import Rank
 
+HEARTBEATS_PER_TIMEOUT = 4
 InstanceState = Literal["prepared", "starting", "running", "ready", "stopping", "exited"]
 
 
@@ -85,6 +87,22 @@ class NodeFacts:
     """Whether the agent has listed its copies of volumes since it last connected."""
     mismatch: DatabaseMismatch | None = None
     """Why the node's agent has been rejected since its last accepted Hello message, if it has been."""
+    pace_seconds: float = 0.0
+    """The shorter heartbeat interval that the agent has promised for a job with failover, or 0."""
+    steady_since: float = field(default=0.0, compare=False)
+    """When the agent last connected, or was heard again after missing two heartbeats at that pace."""
+    ranks: tuple[Rank, ...] = ()
+    """The floating addresses that the node is set up for."""
+
+    @property
+    def late_at(self) -> float:
+        """When a node with a pace has missed two heartbeats."""
+        return self.last_heartbeat + 2.5 * self.pace_seconds
+
+    @property
+    def overdue_at(self) -> float:
+        """When a node with a pace has gone unheard for the shortest `failover.afterSeconds` of its jobs."""
+        return self.last_heartbeat + HEARTBEATS_PER_TIMEOUT * self.pace_seconds
 
 
 @dataclass(frozen=True)

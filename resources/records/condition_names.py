@@ -26,5 +26,7 @@ CONDITION_NAMES = frozenset(
     OutputPaused WaitingForNode
     Filling InUse New Restored Unclaimed Unused WaitingForVolume WritesLost
     Braked NoRoom Plugins RestartLimit Survives
+    Active CertificateFailed Contested Expiring Failed Held NoBackend NoCertificate NoEdge
+    NoStandby NotAllowed Serving Valid
     """.split()
 )

@@ -9,16 +9,18 @@ from rmctl.resources.records.container_options import ALL, CAPABILITIES, DEFAULT
 
 HOST_NETWORK = "host"
 PRIVILEGES = (CAPABILITIES - DEFAULT_CAPABILITIES) | {ALL}
-PERMISSIONS = PRIVILEGES | {HOST_NETWORK}
+EDGE = "edge"
+"""Lets an agent with `--containers-only` run the edge's proxies."""
+PERMISSIONS = PRIVILEGES | {HOST_NETWORK, EDGE}
 
 
 def check_permission(name: str) -> str:
     """Return the canonical spelling of a value of `--allow`. Raises ValueError."""
     try:
-        return HOST_NETWORK if name.lower() == HOST_NETWORK else check_capability(name)
+        return name.lower() if name.lower() in (HOST_NETWORK, EDGE) else check_capability(name)
     except ValueError:
         quoted = json.dumps(name, ensure_ascii=False)
-        raise ValueError(f"expected a Linux capability such as NET_ADMIN, ALL or host; got {quoted}") from None
+        raise ValueError(f"expected a Linux capability such as NET_ADMIN, ALL, host or edge; got {quoted}") from None
 
 
 def required_permissions(cap_add: Iterable[str], network: str | None) -> tuple[str, ...]:

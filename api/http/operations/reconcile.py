@@ -10,6 +10,8 @@ from rmctl.api.http import audit, messages
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.route import Route as RouteResource
+from rmctl.resources.model import updated
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import queue_repair
@@ -25,12 +27,16 @@ class ReconcileRoutes(RouteGroup):
         ]
 
     async def reconcile(self, request: Request) -> Response:
-        """Enqueue a resource for an immediate reconcile, even if it is backing off."""
+        """Enqueue a resource for an immediate reconcile, even if it or its certificate order is backing off."""
         ref = requested_ref(request)
         await messages.body(request)
 
         def enqueue(tx: Tx) -> Document:
             resource = resources.get(tx, ref)
+            if isinstance(resource, RouteResource) and (issuance := resource.status.issuance) and issuance.retry_at:
+                resources.replace_status(
+                    tx, resource, updated(resource.status, issuance=updated(issuance, retry_at=None))
+                )
             queue.enqueue(tx, ref)
             return {"kind": ref.kind, "name": ref.name, "project": ref.project, "generation": resource.generation}
 

@@ -15,6 +15,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import Route, route_name
 from rmctl.resources.names import JobKey, Ref, job_ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -31,7 +32,11 @@ class BundlePresenter(Presenter[Bundle]):
         delete_at = self.resource.status.delete_at
         expiry = "" if delete_at is None else f"; will be deleted in {format_duration(max(delete_at - self.now, 0))}"
         if self.ready.reason != "Dormant":
-            return self.ready.message + expiry
+            active, spec = self.resource.status.active, self.resource.spec
+            is_relevant = (
+                active and spec.replica_count == 2 and (active.role == "backup" or spec.failover or any(spec.claims()))
+            )
+            return self.ready.message + expiry + (f"; {active.role} is active" if active and is_relevant else "")
         spec = self.resource.spec
         if any(entry.start_mode != "manual" for entry in spec.jobs):
             return f"start it with {quoted('start', Name(self.resource.ref))}{expiry}"
@@ -59,6 +64,11 @@ class BundlePresenter(Presenter[Bundle]):
             flags = policy.model_dump(by_alias=True, exclude_unset=True, include={"same_node", "same_az", "same_cloud"})
             rules = joined(policy.pool and f"pool {policy.pool}", *(f"{flag} {value}" for flag, value in flags.items()))
             yield Fact("Backup", rules or "anywhere")
+        if policy is not None and (active := status.active) is not None:
+            cause = f" since {rfc3339(int(active.since))}: {active.message}" if active.message else ""
+            yield Fact("Active", f"{active.role}, term {active.term}{cause}")
+        for _, (kind, name) in spec.claims():
+            yield Fact(kind.capitalize(), name, Ref(kind, route_name(name), self.resource.project * (kind == "route")))
         if spec.network is not None:
             yield Fact("Network", spec.network)
         for role, data in status.data.items():
@@ -76,7 +86,13 @@ class BundlePresenter(Presenter[Bundle]):
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
         jobs = [job for job in as_shown(tx, resources.children(tx, self.resource.uid)) if isinstance(job, Job)]
         rows = tuple(JobPresenter(job, tx.now).status_row() for job in jobs)
+        routes = (child for child in resources.children(tx, self.resource.uid) if isinstance(child, Route))
         sections = [Section("children", "Jobs", rows), permits.held_by(jobs, tx.now)]
+        sections += [
+            Section("routes", "Routes", rows)
+            for rows in [tuple(Presenter(each, tx.now).status_row() for each in routes)]
+            if rows
+        ]
         if self.resource.status.broken:
             return Findings(sections, (retry_command(self.resource),))
         return Findings(

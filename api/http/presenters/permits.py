@@ -41,7 +41,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     if deferred is None:
         return ()
     match deferred.reason:
-        case "Busy" | "LastReady":
+        case "Busy" | "LastReady" | "Active":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
             verdict = may_disrupt(job, _siblings(tx, job), Request(deferred.cause), budget)
             return (command("why", verdict.job.ref),) if isinstance(verdict, Wait) else ()

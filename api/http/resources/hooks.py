@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
-from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations, volumes
+from rmctl.api.http.resources import affected_jobs, deletion_checks, job_writes, migrations, traffic, volumes
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
@@ -18,6 +18,7 @@ from rmctl.controllers.admission.pool import validate_pool
 from rmctl.controllers.admission.reservation import validate_reservation
 from rmctl.controllers.admission.spare_pool import validate_spare_pool
 from rmctl.controllers.admission.template import validate_template
+from rmctl.controllers.admission.traffic import validate_address, validate_edge
 from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.admission.webhook import validate_webhook
 from rmctl.controllers.messages import retry_command
@@ -97,6 +98,17 @@ def _spare_changes(live: spare_pool.SparePool, written: spare_pool.SparePool) ->
 
 NO_HOOKS = Hooks()
 HOOKS = {
+    "address": Hooks(
+        validate=validate_address, immutable=("ip", "aws"), validate_deletion=traffic.check_address_unused
+    ),
+    "edge": Hooks(
+        validate=validate_edge, warnings=traffic.warn_of_refused_routes, deletion_warnings=traffic.warn_of_routes
+    ),
+    "route": Hooks(
+        on_create=traffic.reject_creation,
+        validate_update=traffic.reject_update,
+        validate_deletion=traffic.reject_deletion,
+    ),
     "alert": Hooks(validate=validate_alert),
     "bundle": Hooks(
         validate=validate_bundle,

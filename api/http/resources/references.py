@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
 
+from rmctl.controllers.fleet.traffic import list_claims
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import BundleSpec, Claim
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.resource import Spec
+from rmctl.resources.validation import Invalid, parse
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db import meta
@@ -77,6 +82,33 @@ class References:
         return [
             job_display_name(job.name) for job in jobs if job.spec.pool == pool and job.spec.on_disconnect == "stop"
         ]
+
+    def specs(self, kind: str) -> Mapping[str, Document]:
+        refs = {
+            *(each.ref for each in resources.list_all(self._tx, kind)),
+            *(ref for ref in self._batch if ref.kind == kind),
+        }
+        return {ref.name: spec for ref in sorted(refs) if (spec := self._spec(ref)) is not None}
+
+    def claimants(self, claim: Claim) -> Sequence[Ref]:
+        return self._claims.get(claim, ())
+
+    def routes_except(self, bundle: Ref) -> frozenset[str]:
+        return frozenset(
+            name for (kind, name), refs in self._claims.items() if kind == "route" and set(refs) - {bundle}
+        )
+
+    @cached_property
+    def _claims(self) -> Mapping[Claim, Sequence[Ref]]:
+        """The batch's specs replace the stored ones, so one apply can move a host from one bundle to another."""
+        claims = {
+            claim: [ref for ref in refs if ref not in self._batch] for claim, refs in list_claims(self._tx).items()
+        }
+        for ref in (ref for ref in self._batch if ref.kind == "bundle"):
+            with suppress(Invalid):  # reported when that bundle is admitted
+                for _, claim in parse(BundleSpec, self._batch[ref]).claims():
+                    claims.setdefault(claim, []).append(ref)
+        return claims
 
     def expected_reads(self) -> list[Ref]:
         """Return the batch's resources, and the node services that admission looks up under its bundles' names."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers.kinds.bundle.view import Peers
+from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, Peers
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.expansion import ExpectedJob
 from rmctl.controllers.workloads.peers import is_listed_as_ready
@@ -27,11 +27,9 @@ from rmctl.resources.kinds.job_references import (
     job_references,
     reference_of,
 )
-from rmctl.resources.names import ROLES, JobKey, job_display_name, job_key
+from rmctl.resources.names import JobKey, job_display_name, job_key
 from rmctl.resources.substitution import NODE_ADDRESS
 
-SCHEDULED_PHASES = ("scheduled", "starting", "running", "stopping")
-"""Phases in which a job is assigned to a node."""
 OWN_ADDRESS = f"${{{NODE_ADDRESS}}}"
 """Placeholder for a job's own address. The node fills it in, so that moving the job does not cause a second restart."""
 
@@ -100,10 +98,7 @@ def _hold_reason(own: JobKey, job: Job, endpoints: Mapping[str, Sequence[Place]]
         return f"is waiting for the address of {reference_of(missing).name}"
     if any(is_ready_list(key) and key not in endpoints for key in job.spec.peers):
         for reference in (reference_of(key) for key in endpoints if is_ready_list(key) and key not in job.spec.peers):
-            members = (
-                other for role in _roles(own, reference, ()) for other in _members(own, reference, role, neighbours)
-            )
-            if not any(map(is_listed_as_ready, members)):
+            if not any(map(is_listed_as_ready, _members(own, reference, (), neighbours))):
                 return f"is waiting for a ready job of {reference.name}"
     return ""
 
@@ -142,28 +137,18 @@ def _resolve_references(
     return resolved
 
 
-def _roles(own: JobKey, reference: JobReference, before: Sequence[Place]) -> Iterable[str]:
-    """Return the replicas to search, in order.
-
-    Within a bundle, only the job's own replica is searched. In another bundle, the replica used last is tried first,
-    then the primary, then the backup.
-    """
-    if not reference.bundle:
-        return (own.role,)
-    used = [key.role for place in before[:1] if (key := job_key(place.job)) is not None]
-    return dict.fromkeys((*used, *ROLES))
+def _role(own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers) -> str:
+    """Return the job's own replica, or another bundle's active one. Until that is known, the last one is kept."""
+    used = (key.role for place in before if (key := job_key(place.job)) is not None)
+    return neighbours.active.get(reference.bundle) or next(used, "primary") if reference.bundle else own.role
 
 
 def _first_endpoint(
     own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers
 ) -> Sequence[Place]:
-    for role in _roles(own, reference, before):
-        key = JobKey(reference.bundle or own.bundle, role, reference.job)
-        job = next((job for job in neighbours.jobs.get(key.bundle, ()) if job.name == key.wire), None)
-        place = None if job is None else _endpoint_of(own, job, before, neighbours)
-        if place is not None:
-            return (place,)
-    return ()
+    key = JobKey(reference.bundle or own.bundle, _role(own, reference, before, neighbours), reference.job)
+    jobs = (job for job in neighbours.jobs.get(key.bundle, ()) if job.name == key.wire)
+    return [place for job in jobs if (place := _endpoint_of(own, job, before, neighbours))]
 
 
 def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers) -> Sequence[Place]:
@@ -171,18 +156,13 @@ def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place]
 
     The result is empty while any of the jobs is waiting for its first placement attempt.
     """
-    for role in _roles(own, reference, before):
-        members = _members(own, reference, role, neighbours)
-        places = [_endpoint_of(own, job, before, neighbours) for job in members]
-        if any(place is None and _awaits_first_placement(job) for place, job in zip(places, members, strict=True)):
-            return ()
-        if any(places):
-            known = {place.job: place for place in before}
-            either = (
-                place or known.get(job_display_name(job.name)) for place, job in zip(places, members, strict=True)
-            )
-            return [place for place in either if place is not None]
-    return ()
+    places = [(job, _endpoint_of(own, job, before, neighbours)) for job in _members(own, reference, before, neighbours)]
+    if not any(place for _, place in places) or any(
+        place is None and _awaits_first_placement(job) for job, place in places
+    ):
+        return ()
+    known = {place.job: place for place in before}
+    return list(filter(None, (place or known.get(job_display_name(job.name)) for job, place in places)))
 
 
 def _ready_endpoints(
@@ -192,16 +172,13 @@ def _ready_endpoints(
 
     Ports are taken from the running instances, because they can differ from the spec while an update is deferred.
     """
-    for role in _roles(own, reference, before):
-        ready = filter(is_listed_as_ready, _members(own, reference, role, neighbours))
-        places = [place for job in ready if (place := _endpoint_of(own, job, before, neighbours, job.status.ports))]
-        if places:
-            return places
-    return _all_endpoints(own, reference, before, neighbours)
+    ready = filter(is_listed_as_ready, _members(own, reference, before, neighbours))
+    places = [place for job in ready if (place := _endpoint_of(own, job, before, neighbours, job.status.ports))]
+    return places or _all_endpoints(own, reference, before, neighbours)
 
 
-def _members(own: JobKey, reference: JobReference, role: str, neighbours: Peers) -> list[Job]:
-    bundle = neighbours.jobs.get(reference.bundle or own.bundle, ())
+def _members(own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers) -> list[Job]:
+    bundle, role = neighbours.jobs.get(reference.bundle or own.bundle, ()), _role(own, reference, before, neighbours)
     members = (job for job in bundle if (job.spec.role, job.spec.entry) == (role, reference.job) and not job.deleting)
     return sorted(members, key=lambda job: job.spec.member)
 

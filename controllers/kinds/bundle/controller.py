@@ -7,10 +7,12 @@ from functools import partial
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
+from rmctl.controllers.kinds.bundle.failover import plan_failover
 from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, desired_document, held_document, texts_of
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
+from rmctl.controllers.kinds.bundle.traffic import route_changes, with_replica_state
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
@@ -27,6 +29,10 @@ from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
+from rmctl.resources.kinds.failover import other_role
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
@@ -73,27 +79,38 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         view.change.trail, ((jobs[job.key.wire], job.spec) for job in expected if job.key.wire in jobs)
     )
     images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
-    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now))
+    failover = plan_failover(bundle, expected, view, now)
+    if failover.active is not None:  # a job may refer to its own bundle by name
+        view = changed(view, peers=changed(view.peers, active={**view.peers.active, bundle.name: failover.role}))
+    standby = other_role(failover.role) if failover.is_automatic else "backup"
+    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby))
     current_document = partial(held_document, bundle, broken=broken is not None)
     retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
     unchanged = plan.held | {job.name for job in plan.surplus.jobs}
     documents |= {name: current_document(jobs[name]) for name in unchanged}
     addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
     data = plan_data(bundle, expected, view, now)
-    children = changes(bundle, retained, with_replica_data(addressing.documents, data), jobs)
+    specs = with_replica_state(with_replica_data(addressing.documents, data), retained, failover, view)
+    children = changes(bundle, retained, specs, jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
+    if failover.active is not None:
+        status = updated(
+            status, active=failover.active, conditions=(*status.conditions, *filter(None, [failover.condition]))
+        )
     held = tuple(sorted(map(job_display_name, plan.held | addressing.held)))
     status = status.model_copy(update={"uses": addressing.uses, "images": images, "held": held, "data": data.replicas})
     if not children and not view.is_awaited:
         status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
-    next_check = earliest((plan.next_check, now + AWAITED_RECHECK_SECONDS if view.is_awaited else None))
+    next_check = earliest(
+        (plan.next_check, failover.next_check, now + AWAITED_RECHECK_SECONDS if view.is_awaited else None)
+    )
     requeue_after = None if next_check is None else max(next_check - now, 0.0)
     return Decision(
         status,
         finalizers=_with_finalizer(bundle.finalizers),
-        children=children,
+        children=(*children, *route_changes(bundle, expected, failover.role, view)),
         texts=texts_of(children, expected),
-        events=(*_events(bundle, status, children), *data.events),
+        events=(*_events(bundle, status, children), *data.events, *failover.events),
         enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),
         requeue_after=requeue_after,
     )
@@ -148,6 +165,7 @@ def _status(
         surplus=bundle.status.surplus if expected is None else plan.surplus.names,
         images=bundle.status.images,
         data=bundle.status.data,
+        active=bundle.status.active,
         templates={template.name: template.generation for template in view.used_templates},
         broken=None if broken is None else broken.status,
         restarted_at=latest_restart(bundle),
@@ -167,10 +185,12 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         jobs=JobCounts(total=remaining, scheduled=sum(job.spec.is_cron for job in view.jobs)),
         images=bundle.status.images,  # an undo may cancel the deletion
         data=bundle.status.data,
+        active=bundle.status.active,
         restarted_at=latest_restart(bundle),
     )
-    children = tuple(Delete(job.ref) for job in view.jobs if not job.deleting)
-    if remaining:
+    owned: tuple[Job | Route, ...] = (*view.jobs, *view.routes)
+    children = tuple(Delete(child.ref) for child in owned if not child.deleting)
+    if remaining or children:
         return Decision(status, children=children)
     finalizers = tuple(name for name in bundle.finalizers if name != JOBS_FINALIZER)
     events = (Event("BundleDeleted", "bundle deleted"),) if JOBS_FINALIZER in bundle.finalizers else ()

@@ -26,6 +26,7 @@ from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, Rollout
+from rmctl.resources.kinds.failover import Role, other_role
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.values import changed
 
@@ -60,7 +61,11 @@ def plan_rollout(
     documents: Mapping[str, Document],
     view: BundleView,
     now: float,
+    standby: Role = "backup",
 ) -> RolloutPlan:
+    """A rollout begins with the replica `standby`, and keeps to that order even after a switch."""
+    version, before = _version(expected), bundle.status.rollout
+    first = before.first if before.is_active and before.target == version.target else standby
     jobs, neighbours = {job.name: job for job in view.jobs}, view.peers
     desired = {
         expected_job.key.wire: _desired_spec(expected_job, documents[expected_job.key.wire])
@@ -70,12 +75,20 @@ def plan_rollout(
         _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), neighbours)
         for expected_job in expected
     ]
+    if first == "primary":
+        members = [changed(member, backup=not member.backup) for member in members]
     members = _with_split_gangs(members, desired, jobs)
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
-    batch = next_batch(members, _version(expected), policy, bundle.status.rollout, now)
+    batch = next_batch(members, version, policy, before, now)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
-    rollout = Rollout.of(batch.progress, phase=_phase(batch, members, policy), updated=updated, total=len(members))
+    rollout = Rollout.of(
+        batch.progress,
+        phase=_phase(batch, members, policy, first),
+        updated=updated,
+        total=len(members),
+        first=first if batch.progress.is_active else "backup",
+    )
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)
     next_check = earliest((batch.next_check, now + RECHECK_SECONDS)) if surplus.jobs else batch.next_check
@@ -146,7 +159,7 @@ def _version(expected: Sequence[ExpectedJob]) -> Version:
 
 
 def _phase(
-    batch: Batch, members: Sequence[Member], policy: Policy
+    batch: Batch, members: Sequence[Member], policy: Policy, first: Role
 ) -> Literal["idle", "backup", "primary", "all", "stopped"]:
     if not batch.progress.is_active:
         return "idle"
@@ -155,7 +168,7 @@ def _phase(
     backups = [member for member in members if member.backup and not member.exempt]
     if policy.all_at_once or not (backups or batch.held):
         return "all"
-    return "backup" if batch.held and any(member.state != "ready" for member in backups) else "primary"
+    return first if batch.held and any(member.state != "ready" for member in backups) else other_role(first)
 
 
 def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) -> str:

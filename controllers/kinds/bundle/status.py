@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_one_node, redundant_entries
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
-from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of
+from rmctl.controllers.kinds.bundle.view import EXITED, Domain, has_completed, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.controllers.workloads.one_offs import keeps_result
@@ -21,8 +21,6 @@ from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 from rmctl.resources.records.progress import QUEUED
 
-EXITED = "Exited"
-"""The reason of a job that serves a port, and has exited with code 0."""
 STALLED_REASONS = {"Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition, where the two differ."""
 NEEDS_OPERATOR_REASONS = (
@@ -54,14 +52,10 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
         waiting=phases.count("pending"),
         dormant=phases.count("dormant"),
         dropped=phases.count("dropped"),
-        completed=sum(map(_has_completed, services)),
+        completed=sum(map(has_completed, services)),
         moving=sum(conditions.find(job.status.conditions, "Moving") is not None for job in jobs),
         scheduled=len(jobs) - len(services),
     )
-
-
-def _has_completed(job: Job) -> bool:
-    return job.status.phase == "completed" and not job.blocker_for(EXITED)
 
 
 def _services(jobs: Sequence[Job]) -> list[Job]:
@@ -190,7 +184,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created. The
     result is also None while the bundle is only waiting its turn in a queue.
     """
-    relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not _has_completed(job)]
+    relevant = [job for job in _services(jobs) if job.status.phase != "dormant" and not has_completed(job)]
     relevant = [job for job in relevant if not (job.spec.runs_to_completion and _reason(job) == "WaitingForJob")]
     replicas = {
         role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))

@@ -16,13 +16,26 @@ from rmctl.controllers.workloads.peers import restarting_peers
 from rmctl.controllers.workloads.rollout_inputs import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
+from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.failover import Role
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_references import job_references, reference_of
+from rmctl.resources.kinds.job_references import JobReference, job_references, reference_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.labels import uses_label
+from rmctl.resources.names import job_key
+from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.values import changed
+from rmctl.store.cluster.servers import Server
+
+EXITED = "Exited"
+"""The reason of a job that serves a port, and has exited with code 0."""
+SCHEDULED_PHASES = ("scheduled", "starting", "running", "stopping")
+"""Phases in which a job is assigned to a node."""
 
 
 class Domain(NamedTuple):
@@ -41,6 +54,25 @@ class Peers:
     jobs: Mapping[str, Sequence[Job]] = field(default_factory=dict)
     """Keyed by bundle name."""
     addresses: Mapping[str, str] = field(default_factory=dict)
+    active: Mapping[str, str] = field(default_factory=dict)
+    """The active replica of each other bundle, unless it has a backup and has not chosen yet."""
+
+
+@dataclass(frozen=True)
+class Hearing:
+    """When the nodes of a bundle with failover were last heard."""
+
+    facts: Mapping[str, NodeFacts] = field(default_factory=dict)
+    started_at: float = 0.0
+    """Since when the server has been listening."""
+    servers: Mapping[str, Server | None] = field(default_factory=dict)
+    """If there are several servers, the one that holds each node's stream."""
+
+    def has_live_server(self, node: NodeFacts, witnesses: Sequence[NodeFacts]) -> bool:
+        """Return False if the node may be unheard only because its server has failed."""
+        server = self.servers.get(node.node)
+        heard = (each.last_heartbeat for each in witnesses if self.servers.get(each.node) == server)
+        return server is None or max((server.renewed_at, *heard)) > node.late_at
 
 
 @dataclass(frozen=True)
@@ -59,6 +91,15 @@ class BundleView:
     obstacles: Obstacles = field(default_factory=dict)
     volumes: Mapping[str, Volume] = field(default_factory=dict)
     """The volumes with data that the jobs which share a replica name, unless the data is scoped and was abandoned."""
+    routes: Sequence[Route] = ()
+    floating_ips: Mapping[str, str | None] = field(default_factory=dict)
+    """The IP of each address that the jobs name. None for an Elastic IP."""
+    references: Sequence[JobReference] = ()
+    """The references from other bundles to this one. Read only if it has a backup."""
+    used_role: Role = "primary"
+    """The replica that those references resolve to."""
+    hearing: Hearing = field(default_factory=Hearing)
+    epoch: int = 0
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -74,7 +115,38 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     data_nodes = {node.name: node for node in bound if node is not None}
     is_awaited, obstacles = _is_awaited(bundle, reader), find_obstacles(bundle, jobs, reader)
     volumes = {volume.name: volume for volume in _read_volumes(bundle, jobs, reader)}
-    return BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles, volumes)
+    view = BundleView(jobs, templates, domains, neighbours, used, change, is_awaited, data_nodes, obstacles, volumes)
+    if (
+        (routes := reader.owned(Route, bundle.uid))
+        or any(job.spec.address for job in jobs)
+        or any(bundle.spec.claims())
+    ):
+        names = sorted(
+            set(filter(None, [*(entry.address for entry in bundle.spec.jobs), *(job.spec.address for job in jobs)]))
+        )
+        ips = {name: address.spec.ip for name in names if (address := reader.by_name(Address, name))}
+        view = changed(view, routes=routes, floating_ips=ips)
+    return view if bundle.spec.replica_count == 1 else _with_replicas(bundle, view, reader)
+
+
+def _with_replicas(bundle: Bundle, view: BundleView, reader: FleetReader) -> BundleView:
+    users = reader.by_label(Job, uses_label(bundle.name), "true", bundle.project)
+    used = [
+        (reference, places)
+        for user in users
+        for key, places in user.spec.peers.items()
+        if (reference := reference_of(key)).bundle == bundle.name
+    ]
+    roles = {key.role for _, places in used for place in places if (key := job_key(place.job))}
+    nodes = sorted({job.status.node for job in view.jobs if job.status.node and job.spec.failover_seconds})
+    facts = {name: each for name in nodes if (each := reader.facts(name))}
+    return changed(
+        view,
+        references=sorted({reference for reference, _ in used}),
+        used_role="backup" if roles == {"backup"} else "primary",
+        hearing=Hearing(facts, reader.server_started_at, {name: reader.server_of(name) for name in facts}),
+        epoch=reader.epoch(),
+    )
 
 
 def _read_volumes(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> Iterator[Volume]:
@@ -101,14 +173,16 @@ def _read_peers(
     specs = (*bundle.spec.jobs, *templates.values())
     used = set(job_references(text for spec in specs for _, text in spec.texts_with_references()))
     used |= {reference_of(key) for job in own for key in job.spec.peers}  # a held or surplus job has an older spec
-    if not used:
+    if not used and not any(entry.routes for entry in bundle.spec.jobs):
         return Peers()
-    jobs = {bundle.name: own}
+    jobs, active = {bundle.name: own}, {}
     for name in sorted({reference.bundle for reference in used} - {"", bundle.name}):
-        jobs[name] = reader.bundle_jobs(name, bundle.project)
+        jobs[name], other = reader.bundle_jobs(name, bundle.project), reader.by_name(Bundle, name, bundle.project)
+        if other is not None and (other.status.active is not None or other.spec.replica_count == 1):
+            active[name] = "primary" if other.status.active is None else other.status.active.role
     nodes = {job.status.node for bundle_jobs in jobs.values() for job in bundle_jobs if job.status.node}
     node_resources = (reader.by_name(Node, name) for name in sorted(nodes))
-    return Peers(jobs, {node.name: node.status.address or "" for node in node_resources if node is not None})
+    return Peers(jobs, {node.name: node.status.address or "" for node in node_resources if node is not None}, active)
 
 
 def _domain(name: str, reader: FleetReader) -> Domain | None:
@@ -143,3 +217,7 @@ def is_restarting(job: Job) -> bool:
 def is_ready(job: Job) -> bool:
     ready = ready_of(job)
     return ready is not None and ready.status == "True"
+
+
+def has_completed(job: Job) -> bool:
+    return job.status.phase == "completed" and not job.blocker_for(EXITED)

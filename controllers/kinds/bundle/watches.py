@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.job_summary import summary_changed
+from rmctl.controllers.fleet.traffic import list_claims
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
 from rmctl.controllers.workloads.disruption import is_serving
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_references import reference_of
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import USES_OTHERS, uses_label
-from rmctl.resources.names import Ref, bundle_of, job_key
+from rmctl.resources.names import Ref, bundle_of
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 
@@ -38,7 +41,7 @@ def _awaits_starts(bundle: Bundle) -> bool:
     """
     return (
         bundle.spec.resilience_policy is None
-        and not (bundle.status.members or bundle.status.uses)
+        and not (bundle.status.members or bundle.status.uses or any(bundle.spec.claims()))
         and not bundle.status.jobs.waiting
         and conditions.find(bundle.status.conditions, "Available") is not None
     )
@@ -54,12 +57,29 @@ def _endpoint(job: Job) -> tuple[object, ...]:
     return status.phase in ("pending", "backoff"), status.node, status.address, is_serving(job) and status.ports
 
 
-def _bundles_using_address(tx: Tx, job: Job) -> list[Ref]:
-    key = job_key(job.name)
-    if key is None or not resources.labelled(tx, "job", USES_OTHERS, "true"):  # cached, and usually empty
+def _bundles_using_address(tx: Tx, used: Job | Bundle) -> list[Ref]:
+    if not resources.labelled(tx, "job", USES_OTHERS, "true"):  # cached, and usually empty
         return []
-    users = listing.list_refs(tx, "job", (uses_label(key.bundle), "true"))
-    return sorted({bundle_of(user) for user in users if user.project == job.project})
+    users = listing.list_refs(tx, "job", (uses_label(bundle_of(used.ref).name), "true"))
+    return sorted({bundle_of(user) for user in users if user.project == used.project})
+
+
+def _has_switched(before: Bundle, after: Bundle) -> bool:
+    return (before.status.active and before.status.active.role) != (after.status.active and after.status.active.role)
+
+
+def _used_bundles(tx: Tx, job: Job) -> list[Ref]:
+    """Return the bundles with a backup that the job refers to. What their users need decides when they switch."""
+    names = (
+        sorted({reference_of(key).bundle for key in job.spec.peers} - {"", job.spec.bundle}) if job.spec.peers else ()
+    )
+    bundles = (resources.by_name(tx, Bundle, name, job.project) for name in names)
+    return [bundle.ref for bundle in bundles if bundle is not None and bundle.spec.replica_count == 2]
+
+
+def _next_claimants(tx: Tx, route: Route) -> list[Ref]:
+    """Return the bundles that could not create their route while this one existed."""
+    return sorted(list_claims(tx).get(("route", route.spec.claim), ()))
 
 
 def _awaited_bundles(_tx: Tx, job: Job) -> list[Ref]:
@@ -77,5 +97,11 @@ BUNDLE_WATCHES = (
     Watches(Job, _awaited_bundles, when=_wait_changed),
     Owns(Job, when=affects_bundle),
     Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed),
+    Watches(Bundle, _bundles_using_address, on=("status",), when=_has_switched),
+    Watches(
+        Job, _used_bundles, on=("spec",), when=lambda before, after: before.spec.peers.keys() != after.spec.peers.keys()
+    ),
+    Owns(Route, when=lambda *_: False),
+    Watches(Route, _next_claimants, on=("removal",)),
     Watches(Template, referring("bundle"), on=("spec", "removal")),
 )

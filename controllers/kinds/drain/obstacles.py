@@ -26,7 +26,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Window
 from rmctl.resources.names import Ref, job_display_name
 
-IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing", "Moving"})
+IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Active", "Pulling", "Reloading", "Replacing", "Moving"})
 """Deferrals that resolve without operator action."""
 
 
@@ -135,7 +135,7 @@ def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle 
 
 def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
     """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
-    if isinstance(verdict, Proceed) or verdict.reason == "Busy":
+    if isinstance(verdict, Proceed) or verdict.reason in ("Busy", "Active"):
         return None
     return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 

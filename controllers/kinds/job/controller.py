@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from rmctl.controllers.fleet.changes import AwaitOffer, Release
 from rmctl.controllers.fleet.reader import FleetReader
@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job import (
     after,
     cron,
     delisting,
+    demotion,
     eviction,
     exits,
     launches,
@@ -36,11 +37,14 @@ from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.view import JobView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
+from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.labels import PROXY_LABEL
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.values import changed
-from rmctl.store import nodes, tasks
+from rmctl.store import listing, nodes, tasks
 from rmctl.store.capacity import move_slots
 from rmctl.store.db.transaction import Tx
 
@@ -50,6 +54,21 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 def _migrated_job(_tx: Tx, migration: Migration) -> list[Ref]:
     key = job_key(migration.spec.job)
     return [] if key is None else [Ref("job", key.wire, migration.project)]
+
+
+def _proxies(tx: Tx, _changed: Route | Edge) -> Sequence[Ref]:
+    return listing.list_refs(tx, "job", (PROXY_LABEL, "true"))
+
+
+def _route_changed(before: Route, after: Route) -> bool:
+    return (before.generation, before.deleting, before.status.certificate) != (
+        after.generation,
+        after.deleting,
+        after.status.certificate,
+    )
+
+
+TABLE_WATCHES = (Watches(Route, _proxies, when=_route_changed), Watches(Edge, _proxies))
 
 
 def _drop_rows(tx: Tx, job: Job) -> None:
@@ -67,7 +86,12 @@ class JobController:
     """
 
     kind = "job"
-    watches = (Watches(Migration, _migrated_job, on=("spec", "metadata")), *after.WATCHES, volumes.WATCH)
+    watches = (
+        Watches(Migration, _migrated_job, on=("spec", "metadata")),
+        *after.WATCHES,
+        volumes.WATCH,
+        *TABLE_WATCHES,
+    )
     hooks = Hooks(removal=_drop_rows)
 
     def observe(self, resource: Job, reader: FleetReader) -> JobView | ArrayView:
@@ -126,6 +150,7 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     after.follow,
     cron.follow_schedule,
     addresses.restart_on_address_change,
+    demotion.restart,
     reloading.advance,
     eviction.leave_failed_machine,
     launches.allocate_reported_devices,

@@ -2,7 +2,8 @@
 
 An instance that is about to be stopped is no longer the job's current instance, so the bundles have already removed it
 from their ready lists. Each job that uses such a list enqueues the stopping job once it has been signalled to reload
-(see `ready_lists`). The wait is recorded in the stopping job's status.
+(see `ready_lists`), and so do a route and an address once they have left the instance. The wait is recorded in the
+stopping job's status.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from rmctl.controllers.kinds.job import instances, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.demotion import is_demoted
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
@@ -19,7 +21,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop
-from rmctl.resources.kinds.job_references import Place, first_port, reference_of
+from rmctl.resources.kinds.job_references import first_port, reference_of
 from rmctl.resources.names import job_display_name, job_ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
@@ -34,7 +36,8 @@ SIGNAL_TIMEOUT_SECONDS = 10.0
 def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.pendingStops` to the obsolete instances that must not be stopped yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
-    if not before and not any(user.status.ready_lists for user in builder.view.address_users):
+    view = builder.view
+    if not (before or view.routes or view.address or any(user.status.ready_lists for user in view.address_users)):
         return builder
     keep, pending = builder.protected_instances, []
     for allocation in builder.view.allocations:
@@ -54,7 +57,13 @@ def _may_wait(builder: DecisionBuilder, allocation: Allocation, row: Instance) -
         or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
     )
     stop_sent = instances.parse_id(row.id).stop_key in builder.view.effects
-    return row.state == "ready" and bool(row.ports) and not evicted and not stop_sent
+    return (
+        row.state == "ready"
+        and bool(row.ports or builder.view.address)
+        and not evicted
+        and not stop_sent
+        and not is_demoted(builder.job.spec)
+    )
 
 
 def _wait(
@@ -65,13 +74,10 @@ def _wait(
     Even if no ready list contains the address any longer, it may have been removed only a moment ago, so the jobs that
     used it are still given time to reload.
     """
-    lists, now = list(_lists_with_alternative(builder)), builder.now
-    if not lists:
+    users, now = list(_users_with_alternative(builder, row)), builder.now
+    if not users:
         return builder, None
-    port = first_port(builder.job.spec.requirements.reachable_ports(row.ports))
-    own = (job_display_name(builder.job.name), builder.view.node(row.node).address, port)
-    users = (user for user, places in lists if any((place.job, place.address, place.port) == own for place in places))
-    waiting_for = tuple(sorted({job_display_name(user.name) for user in users}))
+    waiting_for = tuple(sorted({name for name, is_using in users if is_using}))
     since = now if stop is None else min(stop.since, now)  # the clock may have been set back
     if not waiting_for:
         signalled_at = now if stop is None or stop.signalled_at is None else min(stop.signalled_at, now)
@@ -81,7 +87,10 @@ def _wait(
     deadline = max(since, builder.view.server_started_at) + SIGNAL_TIMEOUT_SECONDS  # excludes server downtime
     if now < deadline:
         return builder.requeue_at(deadline), PendingStop(instance=row.id, since=since, waiting_for=waiting_for)
-    first = job_ref(waiting_for[0], builder.job.project)
+    fronts = (
+        each.ref for each in (*builder.view.routes, builder.view.address) if each and str(each.ref) == waiting_for[0]
+    )
+    first = next(fronts, job_ref(waiting_for[0], builder.job.project))
     message = (
         f"is stopping on {row.node} while still listed by {', '.join(waiting_for)}: no reload within"
         f" {format_duration(SIGNAL_TIMEOUT_SECONDS)}, so requests may fail. See {quoted('why', first)}"
@@ -89,22 +98,36 @@ def _wait(
     return builder.adding(events=(Event("ReloadTimedOut", message, "Warning"),)), None
 
 
-def _lists_with_alternative(builder: DecisionBuilder) -> Iterator[tuple[Job, tuple[Place, ...]]]:
-    """Yield each job and ready list that refers to this job's bundle entry and has another ready instance to use.
+def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator[tuple[str, bool]]:
+    """Yield each ready list, route and address of this job's entry, with whether it may still be using the instance.
 
-    If a list has no other instance to fall back on, there is no point in delaying the stop for it.
+    One that has no other ready instance to fall back on is left out, since delaying the stop would not help it.
     """
     job, spec = builder.job, builder.job.spec
-    ready_roles = {other.spec.role for other in _same_entry(builder) if is_listed_as_ready(other)}
+    ready_roles = {
+        other.spec.role
+        for other in _same_entry(builder)
+        if is_listed_as_ready(other) or (spec.address and is_serving(other) and not other.deleting)
+    }
     if not job.deleting and permits.is_ready(builder):
         ready_roles.add(spec.role)
-    for user in builder.view.address_users:
+    name, port = job_display_name(job.name), first_port(spec.requirements.reachable_ports(row.ports))
+    own = (name, builder.view.node(row.node).address, port)
+    for user in builder.view.address_users if row.ports else ():
         for entry, places in user.status.ready_lists.items():
             reference = reference_of(entry)
             if user.deleting or (reference.bundle or user.spec.bundle, reference.job) != (spec.bundle, spec.entry):
                 continue
             if ready_roles and (reference.bundle or (user.spec.role == spec.role and spec.role in ready_roles)):
-                yield user, places
+                yield job_display_name(user.name), any((each.job, each.address, each.port) == own for each in places)
+    has_successor = spec.role in ready_roles or bool(ready_roles and (spec.failover_seconds or spec.is_standby))
+    for route in builder.view.routes:
+        is_using = any((place.job, place.node) == (name, row.node) for place in route.status.in_use)
+        has_left = route.spec.is_ready and all(place.job != name for place in route.spec.backends)
+        if (is_using or route.spec.job == spec.entry) and (has_successor or has_left):
+            yield str(route.ref), is_using
+    if (address := builder.view.address) is not None and (has_successor or set(address.status.listed) - {row.node}):
+        yield str(address.ref), row.node in address.status.holders
 
 
 def _same_entry(builder: DecisionBuilder) -> list[Job]:

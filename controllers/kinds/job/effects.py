@@ -11,7 +11,15 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_references import Place, reference_values
 from rmctl.resources.records.effect import Effect
-from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, OWN_PORT, RUN_TIME, with_values
+from rmctl.resources.substitution import (
+    EACH_ADDRESS,
+    EACH_PORT,
+    FLOATING_ADDRESS,
+    NODE_ADDRESS,
+    OWN_PORT,
+    RUN_TIME,
+    with_values,
+)
 from rmctl.resources.values import changed
 
 PROVIDER = "agents"
@@ -34,6 +42,7 @@ def start(
     status: JobStatus | None = None,
     leader: Place | None = None,
     mounts: Document | None = None,
+    table: Document | None = None,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -60,7 +69,8 @@ def start(
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
     document |= {"mounts": mounts} if mounts else {}
-    if values := reference_values(job.spec.peers) | ({} if run is None else {RUN_TIME: request.run_time}):
+    document |= {ready_lists.TABLE: table} if table else {}
+    if values := _addresses(job.spec) | ({} if run is None else {RUN_TIME: request.run_time}):
         document["spec"] = with_values(document["spec"], values)
     return Effect("StartJob", instance.start_key, PROVIDER, document, target=node)
 
@@ -98,12 +108,18 @@ def filled_values(spec: JobSpec) -> Document:
     if not any(file.fill for file in spec.files.values()):
         return {}
     ports = spec.requirements.host_ports
-    values = reference_values(spec.peers) | ({OWN_PORT: ports[0].partition("/")[0]} if ports else {})
+    values = _addresses(spec) | ({OWN_PORT: ports[0].partition("/")[0]} if ports else {})
     entries = {file.each for file in spec.files.values() if file.each is not None and not file.ready}
     each = {
         entry: [_endpoint_values(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)
     }
     return {**({"values": values} if values else {}), **({"each": each} if each else {})}
+
+
+def _addresses(spec: JobSpec) -> dict[str, str]:
+    """AWS translates an Elastic IP to the node's own address, so that is what the job binds."""
+    own = {FLOATING_ADDRESS: spec.floating_ip or f"${{{NODE_ADDRESS}}}"} if spec.address else {}
+    return reference_values(spec.peers) | own
 
 
 def _endpoint_values(place: Place) -> Document:

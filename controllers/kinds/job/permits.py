@@ -132,7 +132,7 @@ def _queue_heads(waiting: list[Job]) -> tuple[Ref, ...]:
     heads: dict[tuple[object, ...], Ref] = {}
     for job in waiting:
         deferred, spec = job.status.deferred, job.spec
-        if deferred is not None and deferred.reason in ("Busy", "LastReady", "RunningToCompletion"):
+        if deferred is not None and deferred.reason in ("Busy", "LastReady", "Active", "RunningToCompletion"):
             group = "" if spec.node_service else spec.entry
             heads.setdefault((spec.role, group, deferred.cause, deferred.reason), job.ref)
     return tuple(heads.values())

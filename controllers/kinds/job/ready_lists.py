@@ -2,31 +2,40 @@
 
 A ready list is a file that lists the addresses of an entry's ready jobs. A list write resends the instance's existing
 files with only those addresses changed. It therefore needs no disruption permit, leaves the job Ready, and is sent even
-while an update or reload is deferred. See `delisting` for how a listed job waits before it stops.
+while an update or reload is deferred. The replica's state and a proxy's routing table travel the same way. See
+`delisting` for how a listed job waits before it stops.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
+from rmctl.controllers.fleet.traffic import revisions_in
 from rmctl.controllers.kinds.job import instances, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.runtime.decision import ForgetEffects
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_references import READY, Place
 from rmctl.resources.names import Ref, job_key
-from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
+from rmctl.resources.records.effect import CANCELLED, INVALID_SPEC, Effect, EffectRecord
+from rmctl.resources.substitution import REPLICA_STATE, REPLICA_TERM
 
 WRITE = "WriteFiles"
 KEY_PREFIX = "lists/"
 FIELD = "readyLists"
 """The field of a start or write request that holds each ready list's addresses, keyed by entry."""
+REPLICA, TABLE = "replica", "table"
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
     """Send changed ready lists to the desired instance and signal it to reload, provided that it has become ready."""
-    if not builder.status.ready_lists and not any(file.ready for file in builder.job.spec.files.values()):
+    spec = builder.job.spec
+    if not (
+        builder.status.ready_lists or spec.replica or spec.proxy or any(file.ready for file in spec.files.values())
+    ):
         return builder
     state = builder.wanted_state
     if builder.job.deleting or not isinstance(state, Running) or state.row.state != "ready":
@@ -39,9 +48,26 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def request_fields(spec: JobSpec) -> Document:
-    """Return the request fields that carry the job's ready lists, or an empty dict if it has none."""
+    """Return the request fields that carry the job's ready lists and its replica's state, if its files use them."""
     entries = sorted({file.each for file in spec.files.values() if file.ready and file.each is not None})
-    return {FIELD: {entry: _current(spec, entry) for entry in entries}} if entries else {}
+    lists = {FIELD: {entry: _current(spec, entry) for entry in entries}} if entries else {}
+    return lists | (_replica_field(spec) if any(file.replica for file in spec.files.values()) else {})
+
+
+def _replica_field(spec: JobSpec) -> Document:
+    replica = spec.replica or ReplicaState()
+    return {REPLICA: {REPLICA_STATE: replica.state, REPLICA_TERM: str(replica.term)}}
+
+
+def table_for_start(builder: DecisionBuilder) -> Document | None:
+    """Return the current routing table or, if the proxy's checker has refused that, the last one that worked."""
+    records = sorted(builder.view.effects.values(), key=lambda record: -record.created_at)
+    tables = [(record.state, record.request[TABLE]) for record in records if TABLE in record.request]
+    working = (table for state, table in tables if state == "applied" and table != builder.view.table)
+    is_refused = any(
+        record.code == INVALID_SPEC and record.request.get(TABLE) == builder.view.table for record in records
+    )
+    return next(working, builder.view.table) if is_refused else builder.view.table
 
 
 def _current(spec: JobSpec, entry: str) -> list[Document]:
@@ -60,7 +86,11 @@ def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
     """
     records = (record for record in builder.view.effects.values() if record.kind == WRITE)
     writes = (record for record in records if record.request["instance"] == instance)
-    return sorted(writes, key=lambda write: (write.generation, not is_list_write(write)), reverse=True)
+    return sorted(writes, key=lambda write: (write.generation, not is_list_write(write), _number(write)), reverse=True)
+
+
+def _number(write: EffectRecord) -> int:
+    return int(write.request.get("number", 0))
 
 
 def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
@@ -79,21 +109,30 @@ def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
 
 
 def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBuilder:
-    """Send the ready lists if they have changed, with one write in flight at a time and at most one per generation."""
-    job, base = builder.job, sent[-1]
-    lists = {entry: _current(job.spec, entry) or old for entry, old in base.request.get(FIELD, {}).items()}
-    if not lists or all(record.request.get(FIELD) == lists for record in sent):
+    """Send what has changed, with one write in flight at a time. Only a table can change within one generation."""
+    job, base, table = builder.job, sent[-1], builder.view.table
+    request, writes = base.request, writes_to(builder, builder.wanted)
+    lists = {entry: _current(job.spec, entry) or old for entry, old in request.get(FIELD, {}).items()}
+    fields = {FIELD: lists, TABLE: table, **_replica_field(job.spec)}
+    fields = {name: value for name, value in fields.items() if name in request}
+    if all(record.request.get(name) == value for record in sent for name, value in fields.items()):
         return builder
-    if any(not write.final or write.generation == job.generation for write in writes_to(builder, builder.wanted)):
+    if any(not write.final for write in writes):
         return builder
-    instance, request = instances.parse_id(builder.wanted), base.request
+    if writes and (writes[0].request.get(TABLE) == table if table else writes[0].generation == job.generation):
+        return builder
+    instance = instances.parse_id(builder.wanted)
     key = f"{KEY_PREFIX}{instance.generation}/{instance.attempt}/{job.generation}"
+    if table:
+        fields["number"] = max(map(_number, writes), default=0) + 1
+        key += f"/{fields['number']}"
+        builder = builder.adding(changes=(ForgetEffects(tuple(write for write in writes if write not in sent)),))
     copied_fields = ("project", "job", "jobUid", "instance", "values", "each", "runTime")
     repeated = {name: request[name] for name in copied_fields if name in request} | {
-        "files": request.get("spec", request)["files"],
-        "signal": request["spec"]["reloadSignal"] if "spec" in request else request["signal"],
+        "files": request.get("spec", request).get("files", {}),
+        "signal": request["spec"].get("reloadSignal") if "spec" in request else request["signal"],
     }
-    return builder.adding(effects=(Effect(WRITE, key, base.provider, repeated | {FIELD: lists}, target=base.target),))
+    return builder.adding(effects=(Effect(WRITE, key, base.provider, repeated | fields, target=base.target),))
 
 
 def _report_error(builder: DecisionBuilder, latest: EffectRecord) -> DecisionBuilder:
@@ -105,11 +144,15 @@ def _report_error(builder: DecisionBuilder, latest: EffectRecord) -> DecisionBui
     return builder.deferring("reload", "FilesRefused", messages.files_refused(builder.job, latest.error))
 
 
-def _record(builder: DecisionBuilder, requests: Iterable[Document]) -> DecisionBuilder:
-    """Record the addresses in these requests in `status.readyLists`.
+def _record(builder: DecisionBuilder, requests: Sequence[Document]) -> DecisionBuilder:
+    """Record the addresses in these requests in `status.readyLists`, or what their tables agree on in `proxied`.
 
     Jobs whose addresses are no longer listed are enqueued, since they may be waiting for that in order to stop.
     """
+    if builder.job.spec.proxy:
+        first, *others = [revisions_in(request[TABLE]) for request in requests] or [{}]
+        certain = {name: each for name, each in first.items() if all(other.get(name) == each for other in others)}
+        return builder.with_status(proxied=certain)
     lists: dict[str, tuple[Place, ...]] = {}
     for request in requests:
         for entry, places in request.get(FIELD, {}).items():

@@ -9,10 +9,12 @@ from rmctl.controllers.kinds.job import (
     addresses,
     after,
     cron,
+    demotion,
     effects,
     instances,
     launches,
     ranks,
+    ready_lists,
     replica_restart,
     shared_node,
     volumes,
@@ -139,6 +141,8 @@ def issue_start(
         return replica_restart.wait(builder, node, awaited, cite=cite)
     if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
+    if (waiting := demotion.wait_for_address(builder, node, cite)) is not None:
+        return waiting
     if ranks.is_member(builder) and (missing := ranks.describe_missing_addresses(builder)):
         return builder.holding("Address", f"is assigned to {node} and {missing}", node=node, cite=cite)
     if awaited_volume := volumes.describe_start_wait(builder, node):
@@ -154,6 +158,7 @@ def issue_start(
         status=planned,
         leader=leader,
         mounts=volumes.mounts(builder),
+        table=builder.view.table and ready_lists.table_for_start(builder),
     )
     effect = effect if leader is None else effects.prepare(effect, instance)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None

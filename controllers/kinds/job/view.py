@@ -9,6 +9,7 @@ from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import is_machine_ending, may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.traffic import read_table
 from rmctl.controllers.fleet.volumes import list_users
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
@@ -25,6 +26,8 @@ from rmctl.controllers.workloads.disruption import Budget, co_located, is_servin
 from rmctl.controllers.workloads.rollout_inputs import latest_restart
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
@@ -34,6 +37,7 @@ from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
@@ -125,6 +129,11 @@ class JobView:
     """The other jobs of the same owner, for `may_disrupt`. For a node service, read only when a permit is needed."""
     address_users: Sequence[Job] = ()
     """The jobs whose ready lists may contain this job's address: its siblings, and jobs that refer to its bundle."""
+    routes: Sequence[Route] = ()
+    """The bundle's routes, if the job's entry has any."""
+    address: Address | None = None
+    table: Document | None = None
+    """For a job of the edge, its proxy's routing table."""
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
@@ -210,6 +219,13 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         own = _with_volumes(job, own, siblings, reader)
         lost = frozenset(other.ref for other in co_located(job, siblings) if _is_lost_with_node(other, own, reader))
         own = changed(own, lost_partners=lost) if lost else own
+    if job.spec.routed or job.spec.address or job.spec.proxy:
+        own = changed(
+            own,
+            routes=reader.owned(Route, job.owner) if job.spec.routed and job.owner else (),
+            address=reader.by_name(Address, job.spec.address) if job.spec.address else None,
+            table=read_table(job.spec, reader) if job.spec.proxy else None,
+        )
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
     migrations = reader.migrations(job)

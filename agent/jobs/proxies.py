@@ -1,0 +1,85 @@
+"""Runs the edge's proxies, and changes their configuration without ever loading one that they would refuse."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from subprocess import STDOUT
+from typing import TYPE_CHECKING
+
+import anyio
+from anyio import to_thread
+
+from rmctl.agent.errors import JobRejected
+from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
+from rmctl.resources.records.proxies import CONFIG, PROGRAMS, REVISION_SOCKET
+
+if TYPE_CHECKING:
+    from rmctl.agent.start_request import JobFile
+
+CANDIDATE = f"{CONFIG}.new"
+CHECK_TIMEOUT_SECONDS = 10.0
+MAX_SIGNALS = 5
+POLLS_PER_SIGNAL, POLL_SECONDS = 50, 0.02
+MAX_ERROR_LENGTH = 400
+
+
+def command_of(name: str, *, check: bool = False) -> tuple[str, ...]:
+    """Return the command line of a proxy, or of its checker. Raises JobRejected if it is not installed."""
+    if (program := PROGRAMS.get(name)) is None:
+        raise JobRejected(INVALID_SPEC, f"command: expected one of {', '.join(PROGRAMS)} for a proxy")
+    path = shutil.which(name, path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin")
+    if path is None:
+        raise JobRejected(NO_PROGRAM, f"{name} is not installed (on Debian: apt install {program.packages})")
+    return (path, *program.check, CANDIDATE) if check else (path, *program.run, CONFIG)
+
+
+async def reconfigure(
+    name: str,
+    directory: Path,
+    files: Sequence[JobFile],
+    revision: str,
+    write: Callable[[Sequence[JobFile]], None],
+    signal: Callable[[], Awaitable[object]],
+) -> None:
+    """Check the new configuration, and have the proxy load it. Raises JobRejected and OSError.
+
+    HAProxy ignores a signal that arrives during a reload, so the signal is repeated until it reports the revision.
+    """
+    if await to_thread.run_sync(_serves, directory, revision):
+        return
+    new = next(file for file in files if file.path == CONFIG)
+    old = replace(new, text=await anyio.Path(directory / CONFIG).read_text())
+    await to_thread.run_sync(write, [*(file for file in files if file is not new), old, replace(new, path=CANDIDATE)])
+    with anyio.fail_after(CHECK_TIMEOUT_SECONDS):
+        checked = await anyio.run_process(command_of(name, check=True), cwd=directory, stderr=STDOUT, check=False)
+    if checked.returncode:
+        output = " ".join(checked.stdout.decode(errors="replace").split())[-MAX_ERROR_LENGTH:]
+        raise JobRejected(INVALID_SPEC, f"{name} keeps its old configuration, because it refused the new one: {output}")
+    await anyio.Path(directory / CANDIDATE).replace(directory / CONFIG)
+    for _ in range(MAX_SIGNALS):
+        await signal()
+        for _ in range(POLLS_PER_SIGNAL):
+            await anyio.sleep(POLL_SECONDS)
+            if await to_thread.run_sync(_serves, directory, revision):
+                return
+    raise TimeoutError(f"{name} has not loaded its new configuration; see its log")
+
+
+def _serves(directory: Path, revision: str) -> bool:
+    handle = os.open(directory, os.O_PATH | os.O_CLOEXEC)  # the full path may be too long for a socket
+    try:
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(1.0)
+            connection.connect(f"/proc/self/fd/{handle}/{REVISION_SOCKET}")
+            with suppress(OSError):  # nginx responds and closes without waiting for a request
+                connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            return revision.encode() in connection.recv(4096)
+        return False
+    finally:
+        os.close(handle)

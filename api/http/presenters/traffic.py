@@ -1,0 +1,98 @@
+"""Presents routes, addresses and the edge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
+from rmctl.api.http.presenters.report import Fact, Section
+from rmctl.resources.commands import command
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.address import Address
+from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.names import Ref, job_ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+class RoutePresenter(Presenter[Route]):
+    kind = "route"
+
+    def where(self, _tiers: Tiers) -> str:
+        return f"{self.resource.spec.bundle}/{self.resource.spec.job}"
+
+    def detail(self) -> str:
+        certificate, failed = self.resource.status.certificate, self.true_condition("CertificateFailed")
+        if certificate is None:
+            return self.ready.message
+        expiry = f"certificate valid until {rfc3339(certificate.not_after)[:10]}"
+        return joined(self.ready.message, expiry, failed.message if failed else "", separator="; ")
+
+    def facts(self) -> Iterable[Fact]:
+        route = self.resource
+        yield Fact("Bundle", route.spec.bundle, Ref("bundle", route.spec.bundle, route.project))
+        yield from (
+            Fact("Backend", f"{each.job} at {each}", job_ref(each.job, route.project)) for each in route.spec.backends
+        )
+        yield Fact("Edge nodes", joined(*route.status.edges) or "none")
+        if (certificate := route.status.certificate) is not None:
+            renewal = "" if certificate.source else f"renewed from {rfc3339(int(certificate.renew_at))}"
+            yield Fact(
+                "Certificate",
+                joined(f"from {certificate.issuer}", f"valid until {rfc3339(certificate.not_after)}", renewal),
+            )
+        if (issuance := route.status.issuance) is not None and issuance.state != "Valid":
+            yield Fact("Issuance", f"{issuance.state}: {issuance.message}")
+
+    def explain(self, _tx: Tx, _sources: Sources) -> Findings:
+        route, issuance = self.resource, self.resource.status.issuance
+        if issuance is not None and issuance.retry_at is not None:
+            return Findings([], (command("reconcile", route.ref),))
+        steps = {
+            "NoBackend": command("why", Ref("bundle", route.spec.bundle, route.project)),
+            "NoEdge": "rmctl get edges",
+        }
+        return Findings([], tuple(filter(None, [steps.get(self.ready.reason)])))
+
+
+class AddressPresenter(Presenter[Address]):
+    kind = "address"
+
+    def where(self, _tiers: Tiers) -> str:
+        return joined(*self.resource.status.holders, separator=",")
+
+    def detail(self) -> str:
+        return f"{self.resource.spec.identity} {self.ready.message}"
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.spec, self.resource.status
+        yield Fact("Address", joined(spec.identity, spec.aws.region if spec.aws else ""))
+        yield Fact("Used by", status.user or f"nothing; available to project {spec.project} and the edge")
+        yield from (Fact("Holder", node, Ref("node", node)) for node in status.holders)
+        if status.ranks:
+            yield Fact("Ranks", joined(*(f"{node} {rank}" for node, rank in status.ranks.items())))
+
+
+class EdgePresenter(Presenter[Edge]):
+    kind = "edge"
+    children_title = "Proxies"
+
+    def where(self, _tiers: Tiers) -> str:
+        return self.resource.spec.nodes
+
+    def facts(self) -> Iterable[Fact]:
+        spec = self.resource.spec
+        yield Fact("Nodes", joined(*self.resource.status.nodes) or "none")
+        yield Fact("Ports", f"{spec.http_port} (HTTP), {spec.https_port} (HTTPS)")
+        yield Fact("ACME", spec.acme.directory if spec.acme else "off")
+        if spec.address is not None:
+            yield Fact("Address", spec.address, Ref("address", spec.address))
+
+    def explain(self, tx: Tx, _sources: Sources) -> Findings:
+        jobs = [
+            job for service in resources.children(tx, self.resource.uid) for job in resources.children(tx, service.uid)
+        ]
+        rows = tuple(Presenter(job, tx.now).status_row() for job in jobs)
+        unready = (command("why", job.ref) for job, row in zip(jobs, rows, strict=True) if row[1] != "True")
+        return Findings([Section("children", "Proxies", rows)], tuple(unready)[:1])

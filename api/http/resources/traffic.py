@@ -1,0 +1,50 @@
+"""The rules for writing and deleting routes, addresses and the edge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NoReturn
+
+from rmctl.api.http.problems import conflict, forbidden
+from rmctl.controllers.fleet.traffic import list_claims
+from rmctl.controllers.messages import counted
+from rmctl.resources.commands import command
+from rmctl.resources.kinds.address import Address
+from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.route import Route
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+def reject_creation(_tx: Tx, ref: Ref, _spec: object) -> NoReturn:
+    raise forbidden(ref, "routes can only be created by a bundle", hint="add it to a job's `routes`")
+
+
+def reject_update(route: Route, _before: object, _after: object) -> NoReturn:
+    owner = Ref("bundle", route.spec.bundle, route.project)
+    raise forbidden(route.ref, f"belongs to {owner}", hint=command("edit", owner))
+
+
+def reject_deletion(_tx: Tx, route: Route, _now: bool) -> NoReturn:
+    reject_update(route, None, None)
+
+
+def check_address_unused(tx: Tx, address: Address, _now: bool) -> None:
+    edges = (
+        edge.ref for edge in resources.list_all(tx, "edge") if edge.spec.address == address.name and not edge.deleting
+    )
+    if user := next(iter((*list_claims(tx).get(("address", address.name), ()), *edges)), None):
+        raise conflict(address.ref, f"is used by {user}", hint=command("edit", user))
+
+
+def warn_of_refused_routes(tx: Tx, before: Edge, after: Edge) -> Iterator[str]:
+    for route in resources.list_all(tx, "route"):
+        claim = route.project, route.spec.claim
+        if (refusal := after.spec.refusal(*claim)) and not before.spec.refusal(*claim):
+            yield f"{route.spec.claim} will no longer be served: {refusal}"
+
+
+def warn_of_routes(tx: Tx, _edge: Edge, _caller: object) -> Iterator[str]:
+    if routes := resources.list_all(tx, "route"):
+        yield f"{counted(len(routes), 'route')} will no longer be served"

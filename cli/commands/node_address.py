@@ -1,0 +1,181 @@
+"""`rmctl node address`: sets this machine up to hold a floating address, so that its agent needs no privilege."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import shutil
+import subprocess
+from ipaddress import IPv4Address, IPv4Interface
+from pathlib import Path
+from socket import AF_INET
+from typing import Annotated
+
+import typer
+
+from rmctl.cli.errors import BadEnvironment, UsageError
+from rmctl.cli.output.terminal import out, print_info
+from rmctl.resources.records.floating import RANK_DIRECTORY, check_ip, unit_name
+
+AGENT_USER = "rmctl-agent"
+CONFIGS = Path("/etc/rmctl/addresses")
+# The first tracker adds the rank to the priority. The second one takes the node out while the rank is 0.
+KEEPALIVED = """\
+global_defs {{
+    vrrp_version 3
+    vrrp_higher_prio_send_advert true
+    vrrp_garp_master_refresh 1
+}}
+track_file rank {{
+    file {rank_file}
+}}
+track_file listed {{
+    file {rank_file}
+}}
+vrrp_instance address {{
+    interface {interface}
+    virtual_router_id {router_id}
+    priority 1
+    advert_int 0.2
+    virtual_ipaddress {{
+        {ip}/32
+    }}
+    track_file {{
+        rank weight 1
+        listed weight 0 reverse
+    }}
+}}
+"""
+UNIT = """\
+[Unit]
+Description=rmctl floating address %i
+Wants=network-online.target
+After=network-online.target
+StartLimitIntervalSec=0
+
+[Service]
+ExecStart={command}
+Restart=always
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def address(
+    ip: Annotated[str, typer.Argument(metavar="IP", help="the floating address, such as 192.0.2.10")],
+    interface: Annotated[
+        str, typer.Option(metavar="NAME", help="interface to add it to; default: the one in its network")
+    ] = "",
+    user: Annotated[
+        str, typer.Option(metavar="NAME", help=f"user that runs the agent; default: {AGENT_USER}, or else root")
+    ] = "",
+    router_id: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=255, metavar="N", help="VRRP router ID, the same on every node; default: the last octet"
+        ),
+    ] = None,
+    remove: Annotated[bool, typer.Option("--remove", help="undo the setup")] = False,
+) -> int:
+    """Set this machine up to hold a floating address. Run it as root on each node that may hold it.
+
+    It installs a keepalived unit, allows programs to bind the address while another node has it, and creates the rank
+    file through which the agent asks for it. It does not contact the server.
+    """
+    try:
+        check_ip(ip)
+    except ValueError as error:
+        raise UsageError(f"IP: {error}") from None
+    if os.geteuid() != 0:
+        raise BadEnvironment("this command changes the machine's network settings: run it as root")
+    config, rank_file, tmpfiles = (
+        CONFIGS / f"{ip}.conf",
+        RANK_DIRECTORY / ip,
+        Path(f"/etc/tmpfiles.d/rmctl-address-{ip}.conf"),
+    )
+    if remove:
+        _systemctl("disable", "--now", unit_name(ip))
+        for path in (rank_file, config, tmpfiles):
+            path.unlink(missing_ok=True)
+        out(f"{ip} removed from this machine")
+        return 0
+    interface, owner = _find_interface(ip, interface), _find_user(user)
+    if (keepalived := shutil.which("keepalived", path=f"{os.environ.get('PATH', '')}:/usr/sbin")) is None:
+        raise BadEnvironment("keepalived is not installed (on Debian: apt install keepalived)")
+    if not rank_file.exists():
+        _write(rank_file, "0  \n")
+    os.chown(rank_file, owner.pw_uid, owner.pw_gid)
+    text = KEEPALIVED.format(
+        ip=ip, interface=interface, rank_file=rank_file, router_id=router_id or IPv4Address(ip).packed[-1] or 255
+    )
+    is_changed = not config.exists() or config.read_text() != text
+    _write(candidate := config.with_suffix(".new"), text)
+    _run(keepalived, "--config-test", "--use-file", str(candidate))
+    candidate.replace(config)
+    pid_files = "--pid /run/rmctl-address-%i.pid --vrrp_pid /run/rmctl-address-%i.vrrp.pid"
+    command = f"{keepalived} --dont-fork --log-console --vrrp --use-file {CONFIGS}/%i.conf {pid_files}"
+    _write(Path("/etc/systemd/system") / unit_name(""), UNIT.format(command=command))
+    _write(tmpfiles, f"d {RANK_DIRECTORY} 0755 root root\nf {rank_file} 0644 {owner.pw_uid} {owner.pw_gid} - 0\n")
+    _write(Path("/etc/sysctl.d/60-rmctl-address.conf"), "net.ipv4.ip_nonlocal_bind = 1\n")
+    Path("/proc/sys/net/ipv4/ip_nonlocal_bind").write_text("1")
+    out(f"{ip} is set up on {interface} for the agent of user {owner.pw_name}")
+    if not (
+        _systemctl("daemon-reload")
+        and _systemctl("enable", unit_name(ip))
+        and _systemctl("restart" if is_changed else "start", unit_name(ip))
+    ):
+        print_info(f"This machine does not run systemd. Keep this running as root: {command.replace('%i', ip)}")
+    return 0
+
+
+def _find_interface(ip: str, wanted: str) -> str:
+    import psutil
+
+    own = [
+        (name, IPv4Interface(f"{each.address}/{each.netmask}"))
+        for name, addresses in psutil.net_if_addrs().items()
+        for each in addresses
+        if each.family == AF_INET
+        and each.netmask not in (None, "255.255.255.255")
+        and re.fullmatch(r"[-\w.]+", name)
+        and name != "lo"
+    ]
+    if any(str(each.ip) == ip for _, each in own):
+        raise UsageError(f'IP: "{ip}" is this machine\'s own address; choose one that no machine uses')
+    for name, each in own:
+        if wanted in ("", name) and IPv4Address(ip) in each.network:
+            if IPv4Address(ip) in (each.network.network_address, each.network.broadcast_address):
+                raise UsageError(f'IP: "{ip}" is the network or broadcast address of {each.network}')
+            return name
+    networks = ", ".join(f"{each.network} on {name}" for name, each in own) or "none"
+    raise UsageError(f'IP: "{ip}" is outside the network of {wanted or "this machine"}; its networks are {networks}')
+
+
+def _find_user(name: str) -> pwd.struct_passwd:
+    try:
+        return pwd.getpwnam(name or AGENT_USER)
+    except KeyError:
+        if name:
+            raise UsageError(f'--user: "{name}" does not exist') from None
+        return pwd.getpwuid(0)
+
+
+def _write(path: Path, text: str) -> None:
+    path.parent.mkdir(0o755, parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o644)
+
+
+def _systemctl(*arguments: str) -> bool:
+    """Return False if the machine does not run systemd."""
+    if has_systemd := Path("/run/systemd/system").is_dir():
+        _run("systemctl", *arguments)
+    return has_systemd
+
+
+def _run(*command: str) -> None:
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise BadEnvironment(f"`{' '.join(command)}` failed: {' '.join((result.stderr or result.stdout).split())}")

@@ -1,0 +1,85 @@
+"""Who has claimed which hosts, ports and addresses, and the routing table that follows from it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.kinds.bundle import Bundle, Claim
+from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_references import first_port
+from rmctl.resources.kinds.route import HTTP, Route, RouteSpec
+from rmctl.resources.names import Ref
+from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.store import listing, queue, resources
+from rmctl.store.db.transaction import Tx
+
+CHALLENGES = "acme"
+"""The key under which a proxy confirms the thumbprint that it answers challenges with."""
+
+
+def list_claims(tx: Tx) -> Mapping[Claim, Sequence[Ref]]:
+    """Return the bundles whose specs name each host, port or address. This scans the stored specs."""
+    claims = defaultdict(list)
+    for bundle in resources.list_with_fields(tx, "bundle", "routes", "address"):
+        for _, claim in bundle.spec.claims() if isinstance(bundle, Bundle) and not bundle.deleting else ():
+            claims[claim].append(bundle.ref)
+    return claims
+
+
+def enqueue_addresses(tx: Tx) -> None:
+    for ref in listing.list_refs(tx, "address"):
+        queue.enqueue(tx, ref)
+
+
+def find_edge(reader: Reader) -> Edge | None:
+    return next((edge for edge in reader.list_all(Edge) if not edge.deleting), None)
+
+
+def refusal_of(route: Route, edge: Edge, rivals: Iterable[Route]) -> str:
+    """Return why the edge does not serve the route. Admission prevents this, but `allow` can change afterwards."""
+    allowed = (
+        other for other in rivals if not other.deleting and not edge.spec.refusal(other.project, other.spec.claim)
+    )
+    is_second = any((other.created_at, other.uid) < (route.created_at, route.uid) for other in allowed)
+    return edge.spec.refusal(route.project, route.spec.claim) or ("another project claimed it first" * is_second)
+
+
+def served_routes(reader: Reader, edge: Edge) -> list[Route]:
+    by_name = defaultdict(list)
+    for route in reader.list_all(Route):
+        by_name[route.name].append(route)
+    routes = (route for name in sorted(by_name) for route in by_name[name] if not route.deleting)
+    return [route for route in routes if not refusal_of(route, edge, by_name[route.name])]
+
+
+def table_entry(route: RouteSpec, certificate: StoredCertificate | None) -> Document:
+    entry: Document = {"backends": list(map(str, route.backends))}
+    if certificate is not None:
+        entry["certificate"] = {"id": certificate.id, "digest": certificate.digest}
+    return entry | ({"cuts": True} if route.has_standby and route.listen else {})
+
+
+def revision_of(document: Document) -> str:
+    return fingerprint(document)[:16]
+
+
+def read_table(job: JobSpec, reader: Reader) -> Document:
+    """Return everything that a proxy's configuration is rendered from."""
+    edge = find_edge(reader)
+    routes = (route for route in (served_routes(reader, edge) if edge else ()) if route.spec.proxy == job.proxy)
+    table = {
+        "proxy": job.proxy,
+        "ports": [first_port([port]) for port in job.requirements.host_ports],
+        "routes": {route.name: table_entry(route.spec, route.status.certificate) for route in routes},
+        "thumbprint": edge.status.thumbprint if edge and job.proxy == HTTP else "",
+    }
+    return table | {"revision": revision_of(table)}
+
+
+def revisions_in(table: Document) -> dict[str, str]:
+    revisions = {name: revision_of(entry) for name, entry in table["routes"].items()}
+    return revisions | ({CHALLENGES: table["thumbprint"]} if table["thumbprint"] else {})

@@ -1,0 +1,229 @@
+"""Reconciles an address: has it held by a node with a ready job of the active replica, or by an edge node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.traffic import find_edge
+from rmctl.controllers.kinds.address.ranks import next_ranks
+from rmctl.controllers.providers.agent_driver import SET_RANK
+from rmctl.controllers.providers.elastic_ips import ASSOCIATE, PROVIDER
+from rmctl.controllers.runtime.builder import Builder
+from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.placement import driver_label
+from rmctl.resources import deletion
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
+from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.address import Address, AddressStatus, ElasticIp
+from rmctl.resources.kinds.edge import SERVICE, Edge
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import PROJECT
+from rmctl.resources.kinds.route import HTTP
+from rmctl.resources.labels import ADDRESS_LABEL
+from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.floating import Rank, address_driver, unit_name
+from rmctl.store import effects, listing
+from rmctl.store.db.transaction import Tx
+
+RANKS_FINALIZER = "rmctl/ranks"
+CHECK_SECONDS = 60.0
+State = Builder[AddressStatus]
+
+
+@dataclass(frozen=True)
+class AddressView:
+    user: Ref | None
+    jobs: Sequence[Job]
+    """The jobs of that bundle entry or edge, in both replicas."""
+    nodes: Mapping[str, Node]
+    """The nodes that could hold the address."""
+    reports: Mapping[str, Rank]
+    connected: frozenset[str]
+    effects: Sequence[EffectRecord]
+
+    def listed(self) -> dict[str, tuple[str, ...]]:
+        """Return the ready instance on each node that should hold the address. A drained edge node should not."""
+        ready = (job for job in self.jobs if is_serving(job) and not job.deleting and not job.spec.is_standby)
+        return {
+            node.name: (job.status.instance_id or "",)
+            for job in ready
+            if (node := self.nodes.get(job.status.node or "")) and not (job.spec.proxy and _is_drained(node))
+        }
+
+
+def _is_drained(node: Node) -> bool:
+    return any(block.reason == DRAINING for block in node.status.no_schedule)
+
+
+def _addresses_of(tx: Tx, job: Job) -> Sequence[Ref]:
+    return listing.list_refs(tx, "address") if job.spec.proxy == HTTP or ADDRESS_LABEL in job.labels else ()
+
+
+def _standing(job: Job) -> object:
+    return is_serving(job), job.status.instance_id, job.status.node, job.spec.replica, job.spec.address, job.deleting
+
+
+class AddressController:
+    kind = "address"
+    watches = (
+        Watches(
+            Job,
+            _addresses_of,
+            when=lambda old, new: (
+                bool(old.spec.address or new.spec.address or new.spec.proxy) and _standing(old) != _standing(new)
+            ),
+        ),
+        Watches(Edge, on=("spec", "metadata", "removal")),
+        Watches(
+            Node,
+            on=("status", "removal"),
+            when=lambda old, new: (_is_drained(old), _is_heard(old)) != (_is_drained(new), _is_heard(new)),
+        ),
+    )
+
+    def observe(self, resource: Address, reader: FleetReader) -> AddressView:
+        spec, edge = resource.spec, find_edge(reader)
+        labelled = reader.by_label(Job, ADDRESS_LABEL, resource.name, spec.project)
+        jobs = [job for job in labelled if job.spec.address == resource.name]
+        user = min(jobs, key=lambda job: (job.deleting, job.created_at)).belongs_to if jobs else None
+        jobs = [job for job in jobs if job.belongs_to == user]
+        if edge is not None and edge.spec.address == resource.name:
+            user, jobs = edge.ref, list(reader.bundle_jobs(SERVICE, PROJECT))
+        if spec.ip is None:
+            found = (reader.by_name(Node, job.status.node) for job in jobs if job.status.node)
+            nodes = [node for node in found if node is not None and node.spec.provider == "aws"]
+        else:
+            nodes = list(reader.by_label(Node, driver_label(address_driver(spec.ip)), "1"))
+        facts = list(filter(None, (reader.facts(node.name) for node in nodes)))
+        reports = {each.node: rank for each in facts for rank in each.ranks if rank.ip == spec.ip}
+        connected = frozenset(each.node for each in facts if each.connected)
+        return AddressView(
+            user, jobs, {node.name: node for node in nodes}, reports, connected, reader.effects(resource.uid)
+        )
+
+    def decide(self, resource: Address, view: AddressView, facts: Facts) -> Decision:
+        view = replace(view, user=None, jobs=()) if resource.deleting else view
+        listed, before = view.listed(), resource.status
+        state = State(now=whole_milliseconds(facts.now), status=before).with_status(
+            observed_generation=resource.generation, user=str(view.user or ""), listed=tuple(sorted(listed))
+        )
+        state = state.adding(changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),))
+        spec = resource.spec
+        state = _associate(state, spec.aws, view) if spec.aws else _rank(state, spec.ip or "", listed, view)
+        status, others = state.status, tuple(name for name in resource.finalizers if name != RANKS_FINALIZER)
+        if resource.deleting:
+            state = state.adding(
+                cancel=(each.key for each in view.effects if each.target not in view.connected and not each.final)
+            )
+        is_free = resource.deleting and view.connected.isdisjoint(status.ranks)
+        state = replace(state, finalizers=others if is_free else (*others, RANKS_FINALIZER))
+        if status.holders != before.holders and len(status.holders) == 1:
+            state = state.adding(events=(Event("AddressMoved", f"is held by {status.holders[0]}"),))
+        if (status.holders, status.listed) != (before.holders, before.listed):
+            state = state.adding(enqueue=(job.ref for job in view.jobs if job.status.pending_stops))
+        return state.with_status(
+            conditions=tuple(filter(None, (_ready(resource, status, view), _contested(resource, status))))
+        ).decision()
+
+
+def _is_heard(node: Node) -> bool:
+    return node.status.phase == "running"
+
+
+def _rank(state: State, ip: str, listed: Mapping[str, tuple[str, ...]], view: AddressView) -> State:
+    """Send one command at a time per node. A command that has not been confirmed may have been applied."""
+    sent = {record.target: record.request["rank"] for record in view.effects if not record.final}
+    ranks = {node: max(report.rank, sent.get(node, 0)) for node, report in view.reports.items()}
+    heard = {name for name in view.connected if _is_heard(view.nodes[name])}
+    holders = tuple(node for node, report in sorted(view.reports.items()) if report.held and node in heard)
+    confirmed = {node: report.rank for node, report in view.reports.items() if node in holders and node in listed}
+    desired = next_ranks(ip, listed, ranks | confirmed, holders) if view.user else dict.fromkeys(ranks, Rank(ip))
+    for node, rank in sorted(desired.items()):
+        if node in view.connected and node not in sent and replace(view.reports.get(node, rank), held=False) != rank:
+            request = {"ip": ip, "rank": rank.rank, "instances": list(rank.instances)}
+            state, ranks[node] = _send(state, SET_RANK, effects.AGENTS, request, node), max(ranks[node], rank.rank)
+    return state.with_status(holders=holders, ranks={node: rank for node, rank in sorted(ranks.items()) if rank})
+
+
+def _associate(state: State, ip: ElasticIp, view: AddressView) -> State:
+    """Keep the holder while it is listed. Repeating the effect reads the association back, and repairs it."""
+    for record in view.effects:
+        if record.state == "applied":
+            state = state.with_status(holders=(record.target,), checked_at=state.now)
+    status = state.status
+    target = next((node for node in (*status.holders, *status.listed) if node in status.listed), None)
+    if pending := next((record for record in view.effects if not record.final), None):
+        is_unwanted = pending.target != target and not pending.cancelled
+        return state.with_status(checked_at=None).adding(cancel=(pending.key,) if is_unwanted else ())
+    if target is None:
+        return state.with_status(holders=())
+    if target in status.holders and state.now < (due := (status.checked_at or 0.0) + CHECK_SECONDS):
+        return state.requeue_at(due)
+    instance = (view.nodes[target].status.provider_id or "").rpartition("/")[2]
+    return _send(
+        state, ASSOCIATE, PROVIDER, {"region": ip.region, "allocation": ip.allocation, "instance": instance}, target
+    )
+
+
+def _send(state: State, kind: str, provider: str, request: Document, node: str) -> State:
+    steps = state.status.steps + 1
+    return state.with_status(steps=steps).adding(
+        effects=(Effect(kind, f"hold/{steps}", provider, request, target=node),)
+    )
+
+
+def _ready(address: Address, status: AddressStatus, view: AddressView) -> Condition:
+    ip, holders, listed = address.spec.ip, status.holders, status.listed
+    error = next(
+        (
+            f": {record.error}"
+            for record in view.effects
+            if record.error and record.target in listed and not record.final
+        ),
+        "",
+    )
+    if address.deleting:
+        return condition("Ready", False, "Deleting", deletion.progress("releasing it"))
+    if view.user is None:
+        return condition("Ready", True, "Unused", f"is not used; set `address: {address.name}` in a job or in the edge")
+    if not listed:
+        ready = next((job for job in view.jobs if is_serving(job) and job.status.node not in view.nodes), None)
+        setup = (
+            f"has not been set up: run `rmctl node address {ip}` there, as root"
+            if ip
+            else "is not an instance that rmctl has launched on AWS"
+        )
+        cause = (
+            f"{ready.status.node} {setup}" if ready else f"{view.user} has no ready job; see {quoted('why', view.user)}"
+        )
+        return condition("Ready", False, "NoBackend", f"has nowhere to go, because {cause}")
+    if len(holders) > 1:
+        return condition("Ready", False, "Contested", _describe_contest(address, holders))
+    if holders and holders[0] in listed and not (error and address.spec.aws):
+        return condition("Ready", True, "Held", f"is held by {holders[0]} for {view.user}")
+    hint = f"; if this lasts, check `systemctl status {unit_name(ip)}` there" if ip else ""
+    return condition("Ready", False, "Moving", f"is moving to {' or '.join(listed)}{error or hint}")
+
+
+def _contested(address: Address, status: AddressStatus) -> Condition | None:
+    if len(status.holders) > 1:
+        return condition("Contested", True, "Contested", _describe_contest(address, status.holders))
+    return find(address.status.conditions, "Contested") and condition(
+        "Contested", False, "Held", "has at most one holder"
+    )
+
+
+def _describe_contest(address: Address, holders: Sequence[str]) -> str:
+    unit = unit_name(address.spec.ip or "")
+    advice = f"check that {unit} is running on each, and that the network passes VRRP (IP protocol 112)"
+    return f"is held by {' and '.join(holders)}; {advice}"

@@ -1,0 +1,253 @@
+"""Decides which of a bundle's replicas is active.
+
+A replica is *fit* if each of its vital entries has a ready job on a node that is being heard. With `failover`, an unfit
+replica yields to a fit standby. Without it, a replica yields only where its users would otherwise have no address.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, has_completed, ready_of
+from rmctl.controllers.workloads.disruption import is_available, is_serving
+from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.traffic_fields import is_service
+from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.instants import next_after
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.failover import Active, SwitchReason, other_role
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_references import READY
+from rmctl.resources.model import updated
+from rmctl.resources.names import job_display_name
+from rmctl.resources.records.event import Event
+
+STARTUP_SECONDS = 60.0
+HOLD_SECONDS, HELD_UNFIT_SECONDS = 60.0, 15.0
+"""For this long after a switch, only an exit or that much unfitness causes another."""
+TERMS_PER_EPOCH = 1_000_000
+RECHECK_SECONDS = 0.5
+
+
+class Gap(NamedTuple):
+    """A vital entry that has no usable job in a replica."""
+
+    entry: str
+    reason: SwitchReason
+    message: str
+    has_node: bool = True
+
+
+@dataclass(frozen=True)
+class FailoverPlan:
+    active: Active | None = None
+    vital: frozenset[str] = frozenset()
+    """The entries that a replica needs in order to serve."""
+    is_automatic: bool = False
+    condition: Condition | None = None
+    events: tuple[Event, ...] = ()
+    next_check: float | None = None
+
+    @property
+    def role(self) -> str:
+        return "primary" if self.active is None else self.active.role
+
+
+def plan_failover(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> FailoverPlan:
+    before = bundle.status.active
+    if before is None and bundle.spec.replica_count == 1:
+        return FailoverPlan()
+    active = before or Active(role=view.used_role, since=now)
+    active = updated(active, term=max(active.term, view.epoch * TERMS_PER_EPOCH), request=None)
+    replicas = _Replicas(expected, view, now)
+    gaps, standby_gaps = replicas.assess(active.role)
+    active = _track(active, replicas, gaps, now)
+    events: list[Event] = []
+    request = before and before.request
+    if request and request.role != active.role and standby_gaps and not request.force:
+        events.append(Event("SwitchRefused", f"not switched: {standby_gaps[0].message}", "Warning"))
+    if (cause := _find_cause(bundle, active, replicas, gaps, is_standby_fit=not standby_gaps)) is not None:
+        active = Active(
+            role=other_role(active.role), term=active.term + 1, since=now, reason=cause[0], message=cause[1]
+        )
+        gaps, standby_gaps = replicas.assess(active.role)
+        active = _track(updated(active, proven=tuple(sorted(replicas.vital))), replicas, gaps, now)
+        is_failure = cause[0] in ("Exited", "NotReady", "Overdue")
+        events.append(
+            Event(
+                "Switched",
+                f"the {active.role} replica is active in term {active.term}: {cause[1]}",
+                "Warning" if is_failure else "Normal",
+            )
+        )
+    problem = standby_gaps[0].message if standby_gaps and bundle.spec.replica_count == 2 else ""
+    waits = (
+        ()
+        if active.unfit_since is None
+        else (
+            active.unfit_since + HELD_UNFIT_SECONDS,
+            active.unfit_since + STARTUP_SECONDS,
+            active.since + HOLD_SECONDS,
+        )
+    )
+    return FailoverPlan(
+        updated(active, standby_problem=problem),
+        replicas.vital,
+        replicas.after_seconds is not None,
+        _standby_condition(bundle, problem) if replicas.after_seconds is not None else None,
+        tuple(events),
+        next_after(now, (*waits, *replicas.checks)),
+    )
+
+
+def _track(active: Active, replicas: _Replicas, gaps: Sequence[Gap], now: float) -> Active:
+    ready = {entry for entry in replicas.vital if any(map(is_serving, replicas.jobs(active.role, entry)))}
+    proven = tuple(sorted(ready | replicas.vital.intersection(active.proven)))
+    return updated(active, proven=proven, unfit_since=(active.unfit_since or now) if gaps else None)
+
+
+def _find_cause(
+    bundle: Bundle, active: Active, replicas: _Replicas, gaps: Sequence[Gap], *, is_standby_fit: bool
+) -> tuple[SwitchReason, str] | None:
+    """Return the reason to switch now, if there is one."""
+    own, request = replicas.jobs(active.role), bundle.status.active and bundle.status.active.request
+    if bundle.spec.replica_count == 1:
+        is_due = active.role == "backup" and (is_standby_fit or not any(map(is_serving, own)))
+        return ("Removed", "the bundle no longer has a backup") if is_due else None
+    if request and request.role != active.role and (is_standby_fit or request.force):
+        return "Requested", f"{'forced' if request.force else 'requested'} by {request.by}"
+    if not is_standby_fit or not replicas.vital:
+        return None
+    if gap := next((gap for gap in gaps if _counts(gap, active, replicas)), None):
+        return gap.reason, gap.message
+    waiting = next((job for job in own if job.status.deferred and job.status.deferred.reason == "Active"), None)
+    if waiting is not None and waiting.status.deferred is not None and replicas.can_take_over(other_role(active.role)):
+        return "Planned", f"before the {waiting.status.deferred.cause} of {job_display_name(waiting.name)}"
+    return None
+
+
+def _counts(gap: Gap, active: Active, replicas: _Replicas) -> bool:
+    """Return False while the entry is still given time to start, or a recent switch holds the next one back."""
+    now = replicas.now
+    unfit_seconds = now - (active.unfit_since or now)
+    if replicas.after_seconds is None:
+        return gap.entry in active.proven or not gap.has_node or unfit_seconds >= STARTUP_SECONDS
+    if gap.entry not in active.proven:
+        return unfit_seconds >= STARTUP_SECONDS
+    is_held = active.reason != "Initial" and now < active.since + HOLD_SECONDS
+    return not is_held or gap.reason == "Exited" or unfit_seconds >= HELD_UNFIT_SECONDS
+
+
+def _standby_condition(bundle: Bundle, problem: str) -> Condition | None:
+    if problem:
+        return condition("NoStandby", True, "NoStandby", f"could not fail over: {problem}")
+    return find(bundle.status.conditions, "NoStandby") and condition("NoStandby", False, "Ready", "could fail over")
+
+
+class _Replicas:
+    """Assesses the two replicas. `checks` collects the times at which the verdict could change without a write."""
+
+    def __init__(self, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> None:
+        self._view, self.now = view, now
+        self._jobs = [job for job in view.jobs if not job.deleting]
+        self.after_seconds = expected[0].spec.failover_seconds
+        self.checks: list[float] = []
+        wanted = {job.name: job.spec.active and not has_completed(job) for job in self._jobs}
+        services = [job.spec for job in expected if is_service(job.spec) and wanted.get(job.key.wire, job.spec.active)]
+        used = {reference.job for reference in view.references}
+        vital = [
+            spec
+            for spec in services
+            if spec.requirements.essential or spec.routed or spec.address or {spec.entry, spec.job_name} & used
+        ]
+        self.vital = frozenset(spec.entry for spec in vital or services)
+
+    def jobs(self, role: str, entry: str = "") -> list[Job]:
+        return [job for job in self._jobs if job.spec.role == role and entry in ("", job.spec.entry)]
+
+    def assess(self, role: str) -> tuple[list[Gap], list[Gap]]:
+        """Return the gaps of the active replica, and those of the standby."""
+        standby = other_role(role)
+        find_gaps = self._lost_entries if self.after_seconds is None else self._unfit_entries
+        lacking = (entry for entry in sorted(self.vital) if not any(map(self._could_serve, self.jobs(standby, entry))))
+        return list(find_gaps(role)), [self._gap(standby, entry) for entry in lacking]
+
+    def can_take_over(self, role: str) -> bool:
+        """Return True if every job knows the current term, and none that the replica needs is about to stop."""
+        is_settled = all(job.status.observed_generation == job.generation for job in self._jobs)
+        return is_settled and all(any(map(is_available, self.jobs(role, entry))) for entry in self.vital)
+
+    def _could_serve(self, job: Job) -> bool:
+        facts = self._view.hearing.facts.get(job.status.node or "")
+        is_overdue = facts is not None and bool(facts.pace_seconds) and self.now >= facts.overdue_at
+        return is_serving(job) and job.spec.active and not is_overdue
+
+    def _unfit_entries(self, role: str) -> Iterator[Gap]:
+        for entry in sorted(self.vital):
+            ready = (job for job in self.jobs(role, entry) if is_serving(job) or _is_silent(job))
+            if all(self._is_overdue(job) for job in ready):
+                yield self._gap(role, entry)
+
+    def _lost_entries(self, role: str) -> Iterator[Gap]:
+        """A ready list needs a ready job, an address one that is not between attempts, and anything else a node."""
+        for entry in sorted(self.vital):
+            jobs = self.jobs(role, entry)
+            names = {entry, *(job.spec.job_name for job in jobs)}
+            fields = {reference.field for reference in self._view.references if reference.job in names}
+            phases = SCHEDULED_PHASES if fields else (*SCHEDULED_PHASES, "backoff")
+            is_new = any(job.status.phase == "pending" and not job.status.plans for job in jobs) or not jobs
+            has_node = is_new or any(job.status.phase in phases for job in jobs)
+            if not has_node or (READY in fields and not any(map(is_serving, jobs))):
+                yield self._gap(role, entry)._replace(has_node=has_node)
+
+    def _is_overdue(self, job: Job) -> bool:
+        """Silence counts only while the other replica's nodes are being heard, because the server itself may stall.
+
+        After an interruption of theirs, a server start or an agent's clean exit, the pool's `silentSeconds` applies.
+        """
+        hearing = self._view.hearing
+        facts = hearing.facts.get(job.status.node or "")
+        if facts is None or not (_is_silent(job) or (facts.pace_seconds and self.now >= facts.late_at)):
+            return False
+        others = (
+            other
+            for other in self.jobs(other_role(job.spec.role))
+            if is_serving(other) and other.spec.entry in self.vital
+        )
+        witnesses = [each for other in others if (each := hearing.facts.get(other.status.node or ""))]
+        since = max(facts.last_heartbeat, hearing.started_at, *(each.steady_since for each in witnesses))
+        is_fast = since == facts.last_heartbeat and all(each.pace_seconds for each in (facts, *witnesses))
+        due = max(facts.overdue_at, since + (self.after_seconds or 0)) if is_fast else since + facts.silent_seconds
+        is_doubtful = any(each.pace_seconds and self.now > each.late_at for each in witnesses)
+        is_doubtful |= is_fast and not hearing.has_live_server(facts, witnesses)
+        if self.now < due or (is_doubtful and not _is_silent(job)):
+            self.checks.append(max(due, self.now + RECHECK_SECONDS))
+        return self.now >= due and not is_doubtful
+
+    def _gap(self, role: str, entry: str) -> Gap:
+        jobs = self.jobs(role, entry)
+        name = job_display_name(jobs[0].name) if len(jobs) == 1 else f"every job of {entry} in the {role} replica"
+        if unheard := next((job for job in jobs if job.spec.active and (is_serving(job) or _is_silent(job))), None):
+            return Gap(
+                entry,
+                "Overdue",
+                f"{unheard.status.node}, which runs {job_display_name(unheard.name)}, is not being heard",
+            )
+        if any(map(_is_still_running, jobs)) or not any(job.status.ever_ran for job in jobs):
+            return Gap(entry, "NotReady", f"{name} is not ready")
+        return Gap(entry, "Exited", f"{name} has stopped running")
+
+
+def _is_silent(job: Job) -> bool:
+    ready = ready_of(job)
+    return job.status.phase == "running" and ready is not None and ready.reason == "NodeSilent"
+
+
+def _is_still_running(job: Job) -> bool:
+    """A restart for new addresses does not count as an exit, so that it cannot follow a switch with another."""
+    permit = job.status.disruption
+    return (job.status.phase == "running" and job.status.ready_at is not None) or (
+        permit is not None and permit.cause == "addresses"
+    )

@@ -1,0 +1,85 @@
+"""Tells a bundle's jobs and routes which replica is active, in the transaction that decides it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from rmctl.controllers.kinds.bundle.failover import FailoverPlan
+from rmctl.controllers.kinds.bundle.view import BundleView
+from rmctl.controllers.runtime.decision import Apply, Delete
+from rmctl.controllers.workloads.expansion import ExpectedJob
+from rmctl.controllers.workloads.peers import is_listed_as_ready
+from rmctl.controllers.workloads.traffic_fields import port_index
+from rmctl.resources.canonical_json import Document, digest_of, without
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_references import first_port
+from rmctl.resources.kinds.route import Route, RouteEntry, route_name
+from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
+from rmctl.resources.names import Ref, job_display_name
+
+
+def with_replica_state(
+    documents: Mapping[str, Document], jobs: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView
+) -> Mapping[str, Document]:
+    """Add `replica` and `floatingIp` to the specs that need them. Neither restarts a job."""
+    result = dict(documents)
+    for job in jobs:
+        document = documents[job.key.wire]
+        has_files = any(file.get("replica") for file in document.get("files", {}).values())
+        is_needed = has_files or "address" in document or "failoverSeconds" in document
+        if is_needed or "replica" in document:
+            state = "active" if job.spec.role == plan.role else "standby"
+            replica = {
+                "state": state,
+                "term": plan.active.term if plan.active else 1,
+                "vital": job.spec.entry in plan.vital,
+            }
+            fields = {
+                "replica": replica if is_needed else None,
+                "floatingIp": view.floating_ips.get(document.get("address", "")),
+            }
+            result[job.key.wire] = without(document, *fields) | {name: value for name, value in fields.items() if value}
+    return result
+
+
+def route_changes(
+    bundle: Bundle, expected: Sequence[ExpectedJob], role: str, view: BundleView
+) -> Iterator[Apply | Delete]:
+    existing = {route.name: route for route in view.routes}
+    for index, entry in enumerate(bundle.spec.jobs):
+        for route in entry.routes:
+            ports = next(job for job in expected if job.entry == index).spec.requirements.required_host_ports
+            before = existing.pop(route_name(route.claim), None)
+            document = route.model_dump(mode="json", by_alias=True, exclude_none=True) | {
+                "bundle": bundle.name,
+                "job": entry.job_name,
+                "hasStandby": bundle.spec.replica_count == 2,
+                **_backends(route, entry.job_name, port_index(route, ports) or 0, role, before, view),
+            }
+            if before is None or before.document != document:
+                labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: digest_of(route.claim)[:32]}
+                yield Apply(Ref("route", route_name(route.claim), bundle.project), document, labels)
+    yield from (Delete(route.ref) for route in existing.values() if not route.deleting)
+
+
+def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView) -> Document:
+    """List the entry's ready jobs. Until there is one, keep a former entry's, or list the jobs that hold the port."""
+    jobs = [job for job in view.jobs if job.spec.role == role and not job.deleting]
+    own = sorted((job for job in jobs if job.spec.entry == entry), key=lambda job: job.spec.member)
+    ready = [place for job in own if is_listed_as_ready(job) and (place := _place(job, route, index, view))]
+    if not ready and before is not None:
+        serving = {(job_display_name(job.name), job.status.node) for job in jobs if is_listed_as_ready(job)}
+        ready = [place for place in before.document["backends"] if (place["job"], place["node"]) in serving]
+    placed = (_place(job, route, index, view) for job in own if job.status.phase in ("starting", "running"))
+    return {"backends": ready or list(filter(None, placed)), "isReady": bool(ready)}
+
+
+def _place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Document | None:
+    """The instance's ports can differ from the spec while an update is deferred."""
+    ports = job.status.ports or job.spec.requirements.host_ports
+    usable = job.spec.requirements.reachable_ports([*ports[index : index + 1], *ports])
+    port = first_port([each for each in usable if each.endswith(route.protocol)])
+    address = view.peers.addresses.get(job.status.node or "")
+    place = {"job": job_display_name(job.name), "node": job.status.node, "address": address, "port": port}
+    return place if address and port else None

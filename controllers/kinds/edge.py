@@ -1,0 +1,122 @@
+"""Reconciles the edge: runs its proxies as node services, and registers its ACME account."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.traffic import served_routes
+from rmctl.controllers.messages import counted
+from rmctl.controllers.providers.certificates import PROVIDER, REGISTER
+from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, ForgetEffects
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources import deletion
+from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.edge import SERVICE, Edge, EdgeSpec, EdgeStatus, service_name
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import PROJECT, NodeService
+from rmctl.resources.kinds.route import HTTP, Route
+from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.proxies import PROGRAMS
+
+PROXY_VCPU = 0.05
+
+
+@dataclass(frozen=True)
+class EdgeView:
+    routes: Sequence[Route]
+    services: Mapping[str, NodeService]
+    proxies: Sequence[Job]
+    """The jobs that serve host names."""
+    account: Document | None
+    effects: Sequence[EffectRecord]
+
+
+class EdgeController:
+    kind = "edge"
+    watches = (Watches(Route, on=("spec", "removal"), when=lambda _before, _after: False),)
+
+    def observe(self, resource: Edge, reader: FleetReader) -> EdgeView:
+        services = {service.name: service for service in reader.owned(NodeService, resource.uid)}
+        proxies = reader.bundle_jobs(SERVICE, PROJECT) if SERVICE in services else ()
+        routes = served_routes(reader, resource)
+        return EdgeView(routes, services, proxies, reader.acme_account(), reader.effects(resource.uid))
+
+    def decide(self, resource: Edge, view: EdgeView, _facts: Facts) -> Decision:
+        proxies = () if resource.deleting else sorted({HTTP, *(route.spec.proxy for route in view.routes)})
+        desired = {service_name(proxy): _service(resource.spec, proxy) for proxy in proxies}
+        children: tuple[Apply | Delete, ...] = (
+            *(Apply(Ref("node-service", name), document) for name, document in desired.items()),
+            *(Delete(each.ref) for name, each in view.services.items() if name not in desired and not each.deleting),
+        )
+        acme = None if resource.deleting else resource.spec.acme
+        request = {} if acme is None else acme.model_dump(mode="json", by_alias=True)
+        account = view.account if acme and view.account and view.account["request"] == request else None
+        key = f"account/{fingerprint(request)[:16]}" if acme and account is None else ""
+        pending = [record for record in view.effects if not record.final]
+        problem = next((record.error or "" for record in pending if record.key == key), "")
+        status = EdgeStatus(
+            observed_generation=resource.generation,
+            conditions=(_ready(resource, view, problem, is_registering=bool(key)),),
+            nodes=tuple(job.spec.job_name for job in view.proxies if is_serving(job)),
+            thumbprint=account["thumbprint"] if account else "",
+        )
+        return Decision(
+            status,
+            children=children,
+            changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
+            effects=(Effect(REGISTER, key, PROVIDER, request),) if key and not pending else (),
+            cancel=tuple(record.key for record in pending if record.key != key and not record.cancelled),
+        )
+
+
+def _service(edge: EdgeSpec, proxy: str) -> Document:
+    program = "haproxy" if proxy == HTTP else "nginx"
+    job: Document = {
+        "command": [program],
+        "reloadSignal": PROGRAMS[program].reload_signal,
+        "stopGraceSeconds": 5,
+        "requirements": {
+            "requiredCapacity": PROXY_VCPU,
+            "requiredHostPorts": [*edge.own_ports] if proxy == HTTP else [proxy],
+        },
+    }
+    probe = {"readiness": {"tcp": edge.http_port, "periodSeconds": 1}} if proxy == HTTP else {}
+    return {"pools": "all", "nodes": edge.nodes, "proxy": proxy, "job": job | probe}
+
+
+def _ready(edge: Edge, view: EdgeView, account_problem: str, *, is_registering: bool) -> Condition:
+    service = view.services.get(SERVICE)
+    if edge.deleting:
+        return condition("Ready", False, "Deleting", deletion.progress("stopping its proxies"))
+    if service is None or service.status.observed_generation != service.generation:
+        return condition("Ready", False, "Starting", "is starting its proxies")
+    status = service.status
+    if not status.desired:
+        remedy = f"label one, as in `rmctl label node/NAME {edge.spec.nodes}`" if edge.spec.nodes else "join one"
+        return condition("Ready", False, "NoNodes", f'has no node that matches "{edge.spec.nodes}": {remedy}')
+    running = f"is running on {status.running} of {counted(status.desired, 'node')}"
+    if status.waiting:
+        is_starting = all(
+            job.status.phase in ("starting", "running") and not job.status.blocker for job in view.proxies
+        )
+        first = status.waiting[0]
+        return condition(
+            "Ready", False, "Starting" if is_starting else "NotReady", f"{running}; {first.node}: {first.reason}"
+        )
+    if account_problem:
+        return condition(
+            "Ready", False, "NotReady", f"{running}, but cannot register its ACME account: {account_problem}"
+        )
+    if is_registering:
+        return condition("Ready", False, "Starting", f"{running}, and is registering its ACME account")
+    return condition(
+        "Ready",
+        True,
+        "Serving",
+        f"is serving {counted(len(view.routes), 'route')} on {counted(status.running, 'node')}",
+    )

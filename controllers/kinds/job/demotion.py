@@ -1,0 +1,39 @@
+"""Implements `onDemotion: restart`, which closes a job's connections when its replica becomes the standby."""
+
+from __future__ import annotations
+
+from rmctl.controllers.kinds.job import permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.records.event import Event
+
+
+def is_demoted(spec: JobSpec) -> bool:
+    return spec.on_demotion == "restart" and spec.is_standby
+
+
+def restart(builder: DecisionBuilder) -> DecisionBuilder:
+    """Restart an instance that has been active, unless an update or a move is about to. This is not a failure."""
+    spec, status = builder.job.spec, builder.status
+    if spec.on_demotion != "restart" or not isinstance(builder.wanted_state, Running):
+        return builder
+    if not spec.is_standby:
+        return builder.with_status(active_instance=builder.wanted)
+    if status.active_instance != builder.wanted or builder.outdated or builder.active_move is not None:
+        return builder
+    restarted = permits.override(builder, "restart").with_status(
+        attempt=status.next_attempt, next_node=status.node, resuming=bool(spec.node or builder.job.data_node)
+    )
+    return restarted.adding(events=(Event("JobUpdated", "is restarting because its replica has become the standby"),))
+
+
+def wait_for_address(builder: DecisionBuilder, node: str, cite: Event | None) -> DecisionBuilder | None:
+    """Hold back the start while a client would reconnect to this node rather than to the active replica."""
+    address = builder.view.address
+    if address is None or not is_demoted(builder.job.spec):
+        return None
+    if node not in address.status.holders or set(address.status.listed) <= {node}:
+        return None
+    message = f"is assigned to {node} and is waiting for {address.ref} to leave it"
+    return builder.holding("Address", message, address.ref, node=node, cite=cite)

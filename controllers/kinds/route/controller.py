@@ -1,0 +1,158 @@
+"""Reconciles a route: obtains its certificate, and reports whether the edge serves it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.traffic import revision_of, table_entry
+from rmctl.controllers.kinds.route import issuance
+from rmctl.controllers.kinds.route.view import RouteView, observe
+from rmctl.controllers.messages import counted
+from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
+from rmctl.controllers.runtime.watches import Watches
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.commands import quoted
+from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.durations import HOUR
+from rmctl.resources.instants import next_after, rfc3339, whole_milliseconds
+from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.route import Route, RouteStatus
+from rmctl.resources.labels import ROUTE_LABEL
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.records.event import Event
+from rmctl.store import listing
+from rmctl.store.db.transaction import Tx
+
+EXPIRY_WARNING_SECONDS = 14 * 24 * HOUR
+
+
+def _routes_of_proxy(tx: Tx, proxy: Job | NodeService) -> Sequence[Ref]:
+    return listing.list_refs(tx, "route") if proxy.spec.proxy else ()
+
+
+def _proxy_changed(before: Job, after: Job) -> bool:
+    return after.spec.proxy is not None and _state_of(before) != _state_of(after)
+
+
+def _state_of(proxy: Job) -> object:
+    return proxy.status.proxied, is_serving(proxy), proxy.status.deferred
+
+
+def _rivals(tx: Tx, route: Route) -> Sequence[Ref]:
+    return listing.list_refs(tx, "route", (ROUTE_LABEL, route.labels[ROUTE_LABEL]))
+
+
+class RouteController:
+    kind = "route"
+    watches = (
+        Watches(Edge),
+        Watches(Job, _routes_of_proxy, on=("status", "removal"), when=_proxy_changed),
+        Watches(NodeService, _routes_of_proxy, on=("status",)),
+        Watches(Route, _rivals, on=("removal",)),
+    )
+
+    def observe(self, resource: Route, reader: FleetReader) -> RouteView:
+        return observe(resource, reader)
+
+    def decide(self, resource: Route, view: RouteView, facts: Facts) -> Decision:
+        if resource.deleting:
+            return Decision(cancel=tuple(each.key for each in view.effects if not (each.final or each.cancelled)))
+        spec, before, now = resource.spec, resource.status, whole_milliseconds(facts.now)
+        step = issuance.advance(resource, view, now) if spec.host else None
+        certificate = view.stored or (view.previous if view.certificate_name else None)
+        revision = revision_of(table_entry(spec, certificate))
+        edges = (
+            ()
+            if view.refusal
+            else tuple(job.spec.job_name for job in view.proxies if job.status.proxied.get(resource.name) == revision)
+        )
+        is_confirmed = view.refusal or len(edges) == len(view.proxies)
+        in_use = spec.backends if is_confirmed else tuple(dict.fromkeys((*spec.backends, *before.in_use)))
+        status = RouteStatus(certificate=certificate, issuance=step and step.issuance, in_use=in_use, edges=edges)
+        conditions = (_ready(resource, status, view, now), *filter(None, [_certificate_failed(resource, status, now)]))
+        times = (
+            step and step.next_check,
+            *(() if certificate is None else (_warn_at(certificate), certificate.not_after)),
+        )
+        next_check = next_after(now, times)
+        return Decision(
+            updated(status, observed_generation=resource.generation, conditions=conditions),
+            changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
+            effects=step.effects if step else (),
+            cancel=step.cancel if step else (),
+            events=_events(before, status),
+            enqueue=tuple(job_ref(place.job, resource.project) for place in before.in_use if place not in in_use),
+            requeue_after=None if next_check is None else next_check - now,
+        )
+
+
+def _ready(route: Route, status: RouteStatus, view: RouteView, now: float) -> Condition:
+    spec, certificate = route.spec, status.certificate
+    if view.edge is None:
+        return condition(
+            "Ready", False, "NoEdge", "is not served, because the fleet has no edge; see `rmctl explain edge`"
+        )
+    if view.refusal:
+        return condition("Ready", False, "NotAllowed", f"is not served, because {view.refusal}")
+    waiting = view.service.status.waiting if view.service else ()
+    problem = f"; {waiting[0].node}: {waiting[0].reason}" if waiting else ""
+    if not view.proxies:
+        return condition("Ready", False, "NoEdge", f"has no running proxy{problem or '; see `rmctl get edges`'}")
+    if status.issuance is not None and (certificate is None or now >= certificate.not_after):
+        cause = status.issuance.message or "it has expired"
+        return condition("Ready", False, "NoCertificate", f"has no valid certificate: {cause}")
+    if not spec.is_ready:
+        why = quoted("why", Ref("bundle", spec.bundle, route.project))
+        return condition("Ready", False, "NoBackend", f"has no ready job of {spec.bundle}/{spec.job}; see {why}")
+    if behind := next((job for job in view.proxies if job.spec.job_name not in status.edges), None):
+        if (deferred := behind.status.deferred) is not None and deferred.cause == "reload":
+            return condition("Ready", False, "NoEdge", f"is out of date on {behind.spec.job_name}: {deferred.message}")
+        return condition("Ready", False, "Reloading", f"is waiting for the proxy on {behind.spec.job_name} to reload")
+    served = f"leads to {counted(len(spec.backends), 'job')} through {counted(len(status.edges), 'edge node')}"
+    return condition("Ready", True, "Serving", served + problem)
+
+
+def _warn_at(certificate: StoredCertificate) -> float:
+    return max(certificate.not_after - EXPIRY_WARNING_SECONDS, certificate.renew_at)
+
+
+def _certificate_failed(route: Route, status: RouteStatus, now: float) -> Condition | None:
+    """The condition stays True during a retry, so that its alert's delay keeps running."""
+    progress, certificate, before = (
+        status.issuance,
+        status.certificate,
+        find(route.status.conditions, "CertificateFailed"),
+    )
+    if progress is None:
+        return None
+    if progress.state == "Failed":
+        retry = (
+            ""
+            if progress.retry_at is None
+            else f". Retrying at {rfc3339(progress.retry_at)}, or now with {quoted('reconcile', route.ref)}"
+        )
+        return condition("CertificateFailed", True, "Failed", progress.message.rstrip(".") + retry)
+    if progress.state != "Valid" and before is not None:
+        return before
+    if certificate is not None and progress.state != "Ordering" and now >= _warn_at(certificate):
+        remedy = progress.message or "put a new one in its secret"
+        return condition(
+            "CertificateFailed", True, "Expiring", f"expires at {rfc3339(certificate.not_after)}: {remedy}"
+        )
+    return before and condition("CertificateFailed", False, "Valid", "has a valid certificate")
+
+
+def _events(before: RouteStatus, after: RouteStatus) -> tuple[Event, ...]:
+    if after.certificate is not None and after.certificate != before.certificate:
+        message = (
+            f"has a certificate from {after.certificate.issuer}, valid until {rfc3339(after.certificate.not_after)}"
+        )
+        return (Event("CertificateStored", message),)
+    if after.issuance and after.issuance.failures > (before.issuance.failures if before.issuance else 0):
+        return (Event("CertificateFailed", after.issuance.message, "Warning"),)
+    return ()

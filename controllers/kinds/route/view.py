@@ -1,0 +1,65 @@
+"""The state that a route reconcile reads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.traffic import find_edge, refusal_of
+from rmctl.controllers.workloads.disruption import is_serving
+from rmctl.resources.kinds.edge import Acme, Edge, service_name
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import PROJECT, NodeService
+from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY, Route
+from rmctl.resources.labels import ROUTE_LABEL
+from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.store.auth.certificates import name_for
+
+
+@dataclass(frozen=True)
+class RouteView:
+    edge: Edge | None
+    refusal: str
+    service: NodeService | None
+    proxies: Sequence[Job]
+    """The responding jobs of that service."""
+    effects: Sequence[EffectRecord]
+    certificate_name: str
+    """The name under which the route's certificate is stored. Empty if the route has no way to get one."""
+    stored: StoredCertificate | None
+    previous: StoredCertificate | None
+    """The certificate in the route's status, if it is still stored."""
+    source: str
+    """The revision of the route's own secret, or the edge's account. Empty while that is missing."""
+
+    @property
+    def acme(self) -> Acme | None:
+        return None if self.edge is None else self.edge.spec.acme
+
+
+def observe(route: Route, reader: FleetReader) -> RouteView:
+    edge, spec, name = find_edge(reader), route.spec, service_name(route.spec.proxy)
+    certificate, source = "", ""
+    if spec.certificate is not None:
+        digests = [
+            reader.secret_digest(route.project, spec.certificate.secret, key) for key in (CHAIN_KEY, PRIVATE_KEY)
+        ]
+        certificate, source = (
+            name_for("own", route.project, route.name),
+            "-".join(filter(None, digests)) if all(digests) else "",
+        )
+    elif spec.host and edge is not None and edge.spec.acme is not None:
+        certificate, source = name_for("acme", edge.spec.acme.directory, route.name), edge.status.thumbprint
+    return RouteView(
+        edge,
+        "" if edge is None else refusal_of(route, edge, reader.by_label(Route, ROUTE_LABEL, route.labels[ROUTE_LABEL])),
+        reader.by_name(NodeService, name),
+        [job for job in reader.bundle_jobs(name, PROJECT) if job.spec.proxy and is_serving(job)],
+        reader.effects(route.uid),
+        certificate,
+        reader.certificate(certificate) if certificate else None,
+        reader.certificate(route.status.certificate.id) if route.status.certificate else None,
+        source,
+    )

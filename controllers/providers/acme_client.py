@@ -1,0 +1,126 @@
+"""The steps of an ACME order, each of which can be repeated after a crash. Certbot's library speaks the protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from email.utils import parsedate_to_datetime
+from tempfile import NamedTemporaryFile
+from typing import Any
+
+import requests
+from acme import challenges, client, crypto_util, errors, messages
+from josepy import b64, jwa, jwk
+from josepy.errors import Error as JoseError
+
+from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.version import VERSION
+from rmctl.store.environment import Environment
+
+TIMEOUT_SECONDS = 15
+POLLS, POLL_SECONDS = 20, 0.25
+RATE_LIMIT_SECONDS = 3600
+"""How long to wait after a rate limit that comes without `Retry-After`."""
+
+
+class Authority:
+    """An ACME account. Every method raises TryLater or Unusable."""
+
+    def __init__(self, account: Document, key: str, environment: Environment) -> None:
+        self._environment = environment
+        self._account, self._key = account, jwk.JWKEC.load(key.encode())
+        self._last: requests.Response | None = None
+
+    def register(self) -> tuple[str, str]:
+        """Return the account's URL and its key's thumbprint."""
+        thumbprint = b64.b64encode(self._key.thumbprint()).decode()
+        new = messages.NewRegistration.from_data(email=self._account["request"]["email"], terms_of_service_agreed=True)
+        with self._session() as acme:
+            try:
+                return acme.new_account(new).uri, thumbprint
+            except errors.ConflictError as existing:
+                registered = acme.query_registration(
+                    messages.RegistrationResource(uri=existing.location, body=messages.Registration())
+                )
+                acme.update_registration(registered, registered.body.update(contact=new.contact))
+                return existing.location, thumbprint
+
+    def open_order(self, host: str, key: str) -> str:
+        with self._session() as acme:
+            return str(acme.new_order(crypto_util.make_csr(key.encode(), [host])).uri)
+
+    def finish_order(self, url: str, host: str, key: str) -> str:
+        """Take the order from whatever state it is in to a certificate, and return its chain."""
+        with self._session() as acme:
+            for _ in range(POLLS):
+                order = messages.Order.from_json(_read(acme, url).json())
+                if order.status == messages.STATUS_VALID:
+                    return _read(acme, order.certificate).text
+                if order.status == messages.STATUS_READY:
+                    csr = crypto_util.make_csr(key.encode(), [host])
+                    acme.begin_finalization(messages.OrderResource(body=order, uri=url, csr_pem=csr))
+                elif order.status != messages.STATUS_PROCESSING:
+                    self._authorize(acme, order, host)
+                self._environment.signal().wait(POLL_SECONDS)
+        raise TryLater(
+            "the certificate authority is still processing the order", POLLS * POLL_SECONDS, is_failure=False
+        )
+
+    def _authorize(self, acme: client.ClientV2, order: messages.Order, host: str) -> None:
+        problem = order.error
+        for url in order.authorizations:
+            offers = messages.Authorization.from_json(_read(acme, url).json()).challenges
+            offer = next((each for each in offers if isinstance(each.chall, challenges.HTTP01)), None)
+            if (
+                offer is not None
+                and offer.status == messages.STATUS_PENDING
+                and order.status == messages.STATUS_PENDING
+            ):
+                acme.answer_challenge(offer, offer.chall.response(self._key))
+            problem = (offer and offer.error) or problem
+        if order.status == messages.STATUS_INVALID:
+            detail = problem.detail if problem else "the order is no longer valid"
+            advice = f"Check that {host} resolves to the edge, and that port 80 is open"
+            raise Unusable(f"the certificate authority says: {detail}. {advice}")
+
+    @contextmanager
+    def _session(self) -> Iterator[client.ClientV2]:
+        request, url = self._account["request"], self._account.get("url")
+        account = url and messages.RegistrationResource(uri=url, body=messages.Registration())
+        network = client.ClientNetwork(
+            self._key, account, jwa.ES256, user_agent=f"rmctl/{VERSION}", timeout=TIMEOUT_SECONDS
+        )
+        network.session.hooks["response"].append(self._note)
+        with network.session, NamedTemporaryFile("w", suffix=".pem") as trusted:
+            if request["caCertificate"]:
+                print(request["caCertificate"], file=trusted, flush=True)
+                network.verify_ssl = trusted.name  # type: ignore[assignment]  # passed to requests, which takes a path
+            try:
+                yield client.ClientV2(client.ClientV2.get_directory(request["directory"], network), network)
+            except messages.Error as error:
+                raise self._translate(error) from None
+            except (errors.Error, JoseError, OSError, ValueError) as error:
+                raise TryLater(f"cannot use {request['directory']}: {error}") from None
+
+    def _note(self, response: requests.Response, **_: Any) -> None:
+        self._last = response
+
+    def _translate(self, error: messages.Error) -> Exception:
+        message = f"the certificate authority says: {error.detail or error}"
+        if error.code == "badNonce":
+            return TryLater(message, 1.0, is_failure=False)
+        if self._last is not None and (error.code == "rateLimited" or "Retry-After" in self._last.headers):
+            return TryLater(message, max(self._parse_delay(self._last.headers.get("Retry-After", "")), 1.0))
+        return TryLater(message) if error.code == "serverInternal" else Unusable(message)
+
+    def _parse_delay(self, text: str) -> float:
+        try:
+            return int(text) if text.isdecimal() else parsedate_to_datetime(text).timestamp() - self._environment.now()
+        except ValueError:
+            return RATE_LIMIT_SECONDS
+
+
+def _read(acme: client.ClientV2, url: str) -> requests.Response:
+    response: requests.Response = acme.net.post(url, None, new_nonce_url=acme.directory["newNonce"])
+    return response

@@ -1,0 +1,205 @@
+"""Stores the edge's certificates, which come from a user's secret or from an ACME server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
+from rmctl.controllers.runtime.driver import Safety
+from rmctl.controllers.runtime.retry import exponential_delay
+from rmctl.resources.canonical_json import Document, digest_of
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
+from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
+from rmctl.store import listing, queue
+from rmctl.store.auth import certificates, secrets
+from rmctl.store.auth.certificates import KEY, PROJECT, name_for
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db.transaction import Tx
+from rmctl.store.environment import Environment
+from rmctl.store.store import Store
+
+if TYPE_CHECKING:
+    from rmctl.controllers.providers.acme_client import Authority
+
+PROVIDER = "certificates"
+REGISTER, OPEN_ORDER, FINISH_ORDER, IMPORT = "RegisterAccount", "OpenOrder", "FinishOrder", "ImportCertificate"
+NEXT_KEY = "next"
+"""The private key of a host's open order."""
+MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 3600.0
+MIN_RSA_BITS = 2048
+NOT_INSTALLED = "ACME support is not installed on the server: pip install 'rmctl[acme]', and restart it"
+
+
+def connect(account: Document, key: str, environment: Environment) -> Authority:
+    try:
+        from rmctl.controllers.providers.acme_client import Authority  # noqa: PLC0415 - an optional dependency
+    except ImportError:
+        raise TryLater(NOT_INSTALLED) from None
+    return Authority(account, key, environment)
+
+
+class CertificateDriver:
+    """Every step stores its key before it contacts the authority, and reads an order before it changes it."""
+
+    provider = PROVIDER
+    creates = frozenset({REGISTER, OPEN_ORDER, FINISH_ORDER, IMPORT})
+    safe: Mapping[str, Safety] = MappingProxyType(dict.fromkeys(creates, "condition"))
+
+    def __init__(
+        self,
+        store: Store,
+        files: SecretFiles,
+        environment: Environment,
+        connect: Callable[[Document, str, Environment], Authority] = connect,
+    ) -> None:
+        self._store, self._files, self._environment, self._connect = store, files, environment, connect
+
+    def prune(self) -> None:
+        """Forget the certificates that have expired, and whatever a restore has left without its key."""
+        with self._store.read() as tx:
+            stored, account = certificates.list_all(tx), certificates.find_account(tx)
+        now = self._environment.now()
+        gone = [each.id for each in stored if each.not_after < now or self._value(each.id) is None]
+        has_lost_account = account is not None and self._value(account["key"]) is None
+        if gone or has_lost_account:
+            self._store.write(partial(_forget, gone, has_lost_account=has_lost_account))
+        for name in gone:
+            self._files.remove(PROJECT, name, KEY)
+
+    def observe(self, _effect: EffectRecord, _reader: object) -> Observation:
+        return Absent()
+
+    def apply(self, effect: EffectRecord) -> ApplyResult:
+        steps = {REGISTER: self._register, OPEN_ORDER: self._open, FINISH_ORDER: self._finish, IMPORT: self._import}
+        backoff = exponential_delay(effect.attempts, MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
+        try:
+            return Applied(steps[effect.kind](effect.request))
+        except TryLater as error:
+            return Deferred(str(error), error.seconds or backoff, "UNAVAILABLE" * error.is_failure)
+        except Unusable as error:
+            return (
+                Deferred(str(error), backoff, "REFUSED") if effect.kind == REGISTER else Rejected(str(error), "REFUSED")
+            )
+
+    def _register(self, request: Document) -> str:
+        name = name_for("account", request["directory"])
+        key = self._value(name) or self._put(name, KEY, _new_key())
+        account = {"request": request, "key": name}
+        url, thumbprint = self._connect(account, key, self._environment).register()
+        self._store.write(lambda tx: certificates.put_account(tx, account | {"url": url, "thumbprint": thumbprint}))
+        return url
+
+    def _open(self, request: Document) -> str:
+        authority = self._authority(request)
+        return authority.open_order(request["host"], self._put(request["name"], NEXT_KEY, _new_key()))
+
+    def _finish(self, request: Document) -> str:
+        if (key := self._files.value(PROJECT, request["name"], NEXT_KEY)) is None:
+            raise Unusable("the order's private key is no longer stored")
+        chain = self._authority(request).finish_order(request["order"], request["host"], key)
+        return self._keep(request, chain, key, source="")
+
+    def _import(self, request: Document) -> str:
+        values = self._files.values(request["project"], request["from"])
+        try:
+            return self._keep(request, values.get(CHAIN_KEY, ""), values.get(PRIVATE_KEY, ""), source=request["source"])
+        except Unusable as error:
+            raise Unusable(f'secret "{request["from"]}": {error}') from None
+
+    def _authority(self, request: Document) -> Authority:
+        with self._store.read() as tx:
+            account = certificates.find_account(tx)
+        if account is None or account["thumbprint"] != request["source"] or not (key := self._value(account["key"])):
+            raise TryLater("waiting for the edge's ACME account", is_failure=False)
+        return self._connect(account, key, self._environment)
+
+    def _keep(self, request: Document, chain: str, key: str, *, source: str) -> str:
+        pem, leaf = _validated(chain, key, request["host"], self._environment.now())
+        issuer = leaf.issuer.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        certificate = StoredCertificate(
+            id=request["name"],
+            digest=digest_of(chain)[:16],
+            issuer=str(issuer[0].value) if issuer else leaf.issuer.rfc4514_string(),
+            not_before=leaf.not_valid_before_utc.timestamp(),
+            not_after=leaf.not_valid_after_utc.timestamp(),
+            source=source,
+        )
+        self._put(certificate.id, KEY, pem)
+        self._store.write(lambda tx: certificates.put(tx, certificate))
+        return certificate.digest
+
+    def _value(self, name: str) -> str | None:
+        return self._files.value(PROJECT, name, KEY)
+
+    def _put(self, name: str, key: str, value: str) -> str:
+        """Index the value too, so that it follows the database between SQLite and PostgreSQL."""
+        digest = self._files.put(PROJECT, name, key, value).scoped
+        self._store.write(lambda tx: secrets.put(tx, PROJECT, name, key, digest))
+        return value
+
+
+def _forget(names: list[str], tx: Tx, *, has_lost_account: bool) -> None:
+    for name in names:
+        certificates.remove(tx, name)
+        secrets.remove(tx, PROJECT, name, KEY)
+    if has_lost_account:
+        certificates.put_account(tx, None)
+    for ref in (*listing.list_refs(tx, "edge"), *listing.list_refs(tx, "route")):
+        queue.enqueue(tx, ref)
+
+
+def _new_key() -> str:
+    return _key_pem(ec.generate_private_key(ec.SECP256R1()))
+
+
+def _key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    ).decode()
+
+
+def _validated(chain: str, key: str, host: str, now: float) -> tuple[str, x509.Certificate]:
+    """Return the chain and key as one PEM file, and the host's certificate. Raises Unusable.
+
+    HAProxy refuses its whole configuration over one certificate that OpenSSL does not accept.
+    """
+    try:
+        links = x509.load_pem_x509_certificates(chain.encode())
+        weak = [link for link in links if _is_weak(link)]
+    except (ValueError, UnsupportedAlgorithm):
+        raise Unusable(f"{CHAIN_KEY} is not a certificate chain in PEM format") from None
+    try:
+        private = serialization.load_pem_private_key(key.encode(), None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise Unusable(f"{PRIVATE_KEY} is not an unencrypted private key in PEM format") from None
+    leaf = next((link for link in links if link.public_key() == private.public_key()), None)
+    if leaf is None:
+        raise Unusable(f"{PRIVATE_KEY} is not the key of a certificate in {CHAIN_KEY}")
+    if weak or not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise Unusable(f"the chain needs ECDSA or RSA keys of at least {MIN_RSA_BITS} bits, and SHA-256 or stronger")
+    alternatives = (each.value for each in leaf.extensions if isinstance(each.value, x509.SubjectAlternativeName))
+    names = [name.lower() for each in alternatives for name in each.get_values_for_type(x509.DNSName)]
+    if {host, f"*.{host.partition('.')[2]}"}.isdisjoint(names):
+        raise Unusable(f"the certificate is for {', '.join(names) or 'no host name'}, not for {host}")
+    if (expiry := leaf.not_valid_after_utc.timestamp()) <= now:
+        raise Unusable(f"the certificate expired at {rfc3339(expiry)}")
+    ordered = (leaf, *(link for link in links if link != leaf))
+    return "".join(link.public_bytes(serialization.Encoding.PEM).decode() for link in ordered) + _key_pem(private), leaf
+
+
+def _is_weak(link: x509.Certificate) -> bool:
+    key = link.public_key()
+    has_weak_signature = link.issuer != link.subject and isinstance(
+        link.signature_hash_algorithm, hashes.SHA1 | hashes.MD5
+    )
+    return has_weak_signature or (isinstance(key, rsa.RSAPublicKey) and key.key_size < MIN_RSA_BITS)

@@ -1,0 +1,60 @@
+"""The rules for an entry's `routes`, `address` and `onDemotion`, and for its bundle's `failover`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.failover import Failover
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_entry import LOOPBACK, JobEntry, container_port, host_port
+from rmctl.resources.kinds.job_references import first_port
+from rmctl.resources.kinds.route import RouteEntry
+from rmctl.resources.substitution import FLOATING_ADDRESS, reference_names
+
+
+def failover_seconds(spec: BundleSpec, jobs: Iterable[JobSpec]) -> float | None:
+    """Return `failover.afterSeconds`, or None without failover. Replicas with data differ, so they have to opt in."""
+    failover = spec.failover
+    if failover is None and spec.resilience_policy is not None and any(spec.claims()):
+        has_data = any(job.keeps_data or (job.container and job.container.writable_directories) for job in jobs)
+        failover = None if has_data else Failover()
+    return failover.after_seconds if failover is not None and failover.enabled else None
+
+
+def is_service(spec: JobSpec) -> bool:
+    return not spec.runs_to_completion and spec.schedule is None
+
+
+def port_index(route: RouteEntry, ports: Sequence[str]) -> int | None:
+    """Return the position of the route's backend port in the `requiredHostPorts` of the entry's first job."""
+    usable = (index for index, port in enumerate(ports) if port.endswith(route.protocol) and LOOPBACK not in port)
+    numbers = {index: (None, first_port([host_port(ports[index])]), container_port(ports[index])) for index in usable}
+    return min(
+        (index for index in numbers if route.port in numbers[index]),
+        key=lambda index: numbers[index].index(route.port),
+        default=None,
+    )
+
+
+def traffic_problems(entry: JobEntry, job: JobSpec, texts: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    """Yield (field, error) for the first job of an entry. `texts` are its strings that may hold references."""
+    for field in filter({"routes": entry.routes, "address": entry.address}.get, ("routes", "address")):
+        if job.schedule is not None or job.tasks is not None or job.gang_size is not None:
+            yield field, "cannot be combined with schedule, tasks or gang"
+            return
+    ports = job.requirements.required_host_ports
+    for number, route in enumerate(entry.routes):
+        if port_index(route, ports) is None:
+            wanted = f"a {route.protocol.upper()} port" if route.port is None else f"{route.port}/{route.protocol}"
+            problem = f"needs {wanted} in requiredHostPorts, not on 127.0.0.1; the job has {', '.join(ports) or 'none'}"
+            yield f"routes[{number}]" + ".port" * (route.port is not None), problem
+        elif route.protocol == "udp" and entry.count > 1:
+            yield f"routes[{number}].listen", f"a UDP route has one backend, so it cannot have count: {entry.count}"
+    if entry.address is not None and entry.count > 1:
+        yield "address", f"follows one job, so it cannot have count: {entry.count}; use a route instead"
+    if entry.on_demotion == "restart" and job.failover_seconds is None:
+        yield "onDemotion", "`restart` requires resiliencePolicy and failover"
+    for field, text in texts if entry.address is None else ():
+        if FLOATING_ADDRESS in reference_names(text):
+            yield field, f"${{{FLOATING_ADDRESS}}} has no value: the job has no address"

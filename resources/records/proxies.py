@@ -1,0 +1,25 @@
+"""How the edge's proxies are run, as far as both the server and the agent need to know."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+CONFIG = "proxy.conf"
+REVISION_SOCKET = "revision.sock"
+"""A socket in the job's directory on which a proxy responds with the revision of its configuration."""
+
+
+class Program(NamedTuple):
+    """`run` and `check` are the arguments that precede the name of the configuration file."""
+
+    run: tuple[str, ...]
+    check: tuple[str, ...]
+    reload_signal: str
+    packages: str
+
+
+_NGINX = ("-p", ".", "-e", "stderr", "-c")
+PROGRAMS = {
+    "haproxy": Program(("-W", "-db", "-f"), ("-c", "-f"), "USR2", "haproxy"),
+    "nginx": Program(_NGINX, ("-t", *_NGINX), "HUP", "nginx libnginx-mod-stream"),
+}
