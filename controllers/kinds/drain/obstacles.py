@@ -135,7 +135,7 @@ def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle 
 
 def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
     """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
-    if isinstance(verdict, Proceed) or verdict.reason in ("Busy", "Active"):
+    if isinstance(verdict, Proceed) or verdict.reason == "Busy" or verdict.reason == "Active":  # noqa: PLR1714 - for mypy
         return None
     return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 
