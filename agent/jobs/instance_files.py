@@ -21,7 +21,6 @@ from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.jobs.shared_files import SharedFiles
 from rmctl.agent.shim.files import read_json
 from rmctl.agent.start_request import JobFile, StartRequest
-from rmctl.resources.records.proxies import REVISION_SOCKET
 
 MAX_CONCURRENT_UNPACKS = 4
 
@@ -51,8 +50,8 @@ class InstanceFiles:
         if request.slot:
             return await self.shared.acquire(request, partial(self._write, request, files)) if files else {}
         locations = self._locations(request, directory)
-        if request.proxy:  # nginx does not replace the socket that a killed predecessor has left
-            (self._jobs / request.directory_name / REVISION_SOCKET).unlink(missing_ok=True)
+        if request.proxy:
+            await to_thread.run_sync(proxies.prepare, self._jobs / request.directory_name)
         if not files and not locations.record.exists() and not locations.unpacked.exists():
             return {}
         return await self._write(request, files, locations)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from rmctl.agent.start_request import JobFile
 
 CANDIDATE = f"{CONFIG}.new"
+NGINX_MODULES = "/usr/lib/nginx/modules"
 CHECK_TIMEOUT_SECONDS = 10.0
 MAX_SIGNALS = 5
 POLLS_PER_SIGNAL, POLL_SECONDS = 50, 0.02
@@ -37,6 +38,13 @@ def command_of(name: str, *, check: bool = False) -> tuple[str, ...]:
     if path is None:
         raise JobRejected(NO_PROGRAM, f"{name} is not installed (on Debian: apt install {program.packages})")
     return (path, *program.check, CANDIDATE) if check else (path, *program.run, CONFIG)
+
+
+def prepare(directory: Path) -> None:
+    """nginx does not replace the socket of a killed predecessor, and Debian's looks for modules below its prefix."""
+    (directory / REVISION_SOCKET).unlink(missing_ok=True)
+    with suppress(FileExistsError):
+        (directory / "modules").symlink_to(NGINX_MODULES)
 
 
 async def reconfigure(

@@ -24,11 +24,9 @@ HAPROXY = """\
 global
     hard-stop-after 24h
     ssl-default-bind-options ssl-min-ver TLSv1.2
-    log stderr format raw local0 notice
 
 defaults
     mode http
-    log global
     option idle-close-on-response
     timeout connect 2s
     timeout http-request 30s

@@ -1,0 +1,109 @@
+"""Jobs and steady clients for the traffic scenarios and their benchmark."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from http.client import HTTPException
+from itertools import count, groupby, pairwise
+from pathlib import Path
+from typing import Any
+
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.lan import SUBNET, Lan
+
+FLOATING = f"{SUBNET}.100"
+ECHO = (sys.executable, "-S", str(Path(__file__).with_name("echo_server.py")))
+TWO_NODES = {"sameNode": "forbid"}
+
+
+def a_site(*routes: Any, port: str = "8101", version: str = "", bundle: Any = None, **entry: Any) -> Any:
+    job = a_job_entry(
+        command=[*ECHO, "http", "0.0.0.0", "${port}"],
+        env={"VERSION": version},
+        routes=list(routes),
+        readiness={"http": "/", "periodSeconds": 0.2},
+        requirements={"requiredCapacity": 0.1, "requiredHostPorts": [f"{port}/tcp"]},
+        **entry,
+    )
+    return a_bundle(job, pool="default", **bundle or {})
+
+
+def a_channel(version: str = "", **entry: Any) -> Any:
+    fields = {"command": [*ECHO, "udp", "${address}", "9000"], "address": "ingest", "env": {"VERSION": version}} | entry
+    job = a_job_entry("ingest", requirements={"requiredCapacity": 0.1, "requiredHostPorts": ["9000/udp"]}, **fields)
+    return a_bundle(job, pool="default", resiliencePolicy=TWO_NODES)
+
+
+@contextmanager
+def in_background(work: Callable[[threading.Event], None]) -> Iterator[None]:
+    stop = threading.Event()
+    thread = threading.Thread(target=work, args=(stop,))
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+class Datagrams:
+    """Sends 100 datagrams per second, and records who echoes them and when."""
+
+    def __init__(self, lan: Lan, ip: str = FLOATING, port: int = 9000) -> None:
+        self._lan, self._target = lan, (ip, port)
+        self.echoes: list[tuple[float, int, str]] = []
+
+    def run(self, stop: threading.Event) -> None:
+        with self._lan.socket(socket.SOCK_DGRAM) as client:
+            client.connect(self._target)
+            client.setblocking(False)  # noqa: FBT003
+            for number in count():
+                with suppress(OSError):
+                    client.send(b"%d" % number)
+                if stop.wait(0.01):
+                    return
+                with suppress(OSError):
+                    while True:
+                        echoed, _, name = client.recv(2048).decode().partition(" ")
+                        self.echoes.append((time.monotonic(), int(echoed), name))
+
+    def last(self) -> str:
+        return self.echoes[-1][2] if self.echoes else ""
+
+    def servers(self) -> list[str]:
+        return [name for name, _ in groupby(name for _, _, name in self.echoes)]
+
+    def lost(self) -> int:
+        """The longest run of datagrams without an echo."""
+        return max(later - earlier - 1 for earlier, later in pairwise(sorted(number for _, number, _ in self.echoes)))
+
+
+class Requests:
+    """Sends POSTs over keep-alive connections, and never retries one."""
+
+    def __init__(self, lan: Lan, ip: str, host: str, pause_seconds: float = 0.005) -> None:
+        self._lan, self._ip, self._host, self._pause_seconds = lan, ip, host, pause_seconds
+        self.bodies: list[str] = []
+        self.failures: list[object] = []
+
+    def run(self, stop: threading.Event) -> None:
+        connection = None
+        while not stop.wait(self._pause_seconds):
+            try:
+                if connection is None or connection.sock is None:
+                    connection = self._lan.connect(self._ip, self._host)
+                connection.request("POST", "/", b"data")
+                response = connection.getresponse()
+                body = response.read().decode()
+                (self.bodies if response.status == 200 else self.failures).append(body)
+            except (OSError, HTTPException) as error:
+                self.failures.append(error)
+                if connection is not None:
+                    connection.close()
+        if connection is not None:
+            connection.close()
