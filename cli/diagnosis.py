@@ -137,6 +137,10 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
         if lacking := facts.get("programsMissing", {}).get(program):
             names = abridged(lacking, MAX_NAMED_AGENTS)
             yield Finding("warn", program, f"not installed on {names}, so volumes cannot be {purpose} there")
+    yield from (Finding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
+    if shared := facts.get("sharedEdgeNodes"):
+        risk = f"process jobs on {abridged(shared, MAX_NAMED_AGENTS)} could read the certificates' private keys"
+        yield Finding("warn", "edge", f"{risk}; start those agents with --containers-only --allow edge")
     server = str(facts["version"])
     outdated = [f"{node} ({version or 'unknown'})" for node, version in versions.items() if is_older(version, server)]
     if not outdated:

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.labels import BUNDLE_LABEL, EDGE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import METADATA_ANNOTATIONS, Resource, Spec, Status
 
@@ -66,7 +67,9 @@ def metadata_of(resource: Resource[Any, Any]) -> Document:
     if resource.deletion_timestamp is not None:
         metadata["deletionTimestamp"] = rfc3339(float(int(resource.deletion_timestamp)))
     if resource.owner:
-        metadata["ownerReferences"] = [owner_reference(resource.name, resource.owner)]
+        metadata["ownerReferences"] = [
+            owner_reference(resource.ref.kind, resource.name, resource.labels, resource.owner)
+        ]
     return metadata
 
 
@@ -77,15 +80,16 @@ def annotation_fields(stored: Mapping[str, str]) -> Document:
     return {**fields, "annotations": others} if others else fields
 
 
-def owner_reference(name: str, owner: str) -> Document:
-    """Build an owner reference from the owned resource's name and the owner's uid.
+def owner_reference(kind: str, name: str, labels: Mapping[str, str], owner: str) -> Document:
+    """Build an owner reference from the owned resource and the owner's uid.
 
-    Currently only bundles are owners, and a job's name starts with its bundle's name.
+    A job's name starts with its bundle's name. A route and a proxy's service have their owner's name in a label.
     """
+    label = {"route": BUNDLE_LABEL, "node-service": EDGE_LABEL}.get(kind, "")
     return {
         "apiVersion": API_VERSION,
-        "kind": "bundle",
-        "name": name.partition(".")[0],
+        "kind": "edge" if label == EDGE_LABEL else "bundle",
+        "name": labels.get(label) or name.partition(".")[0],
         "uid": owner,
         "controller": True,
     }

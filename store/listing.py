@@ -110,7 +110,8 @@ def text_of(row: Any) -> str:
     if row.deletion_timestamp is not None:
         optional += f',"deletionTimestamp":"{_at(row.deletion_timestamp)}"'
     if row.owner:
-        optional += f',"ownerReferences":[{_dumps(owner_reference(row.name, row.owner))}]'
+        labels = {} if row.kind == "job" else json.loads(row.labels)
+        optional += f',"ownerReferences":[{_dumps(owner_reference(row.kind, row.name, labels, row.owner))}]'
     return (
         f'{{"apiVersion":"{API_VERSION}","kind":"{row.kind}","metadata":{{"name":{quoted(row.name)},'
         f'"uid":"{row.uid}","resourceVersion":"{row.resource_version}","generation":{row.generation},'

@@ -13,6 +13,7 @@ from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.kinds.alert import AlertSpec
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.reservation import ReservationSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Spec
@@ -65,6 +66,12 @@ def denied(caller: Caller, action: str, *, hint: str = "") -> Denied:
     names = sorted(caller.projects or ())
     scope = f"project{'s' * (len(names) != 1)} {', '.join(names)}"
     return Denied(f'{caller.role} "{caller.name}" may not {action}: the token is limited to {scope}', hint=hint)
+
+
+def check_may_enter(caller: Caller, job: object) -> None:
+    """The edge's jobs are in the default project, but hold the private keys of every project."""
+    if caller.is_limited and isinstance(job, Job) and job.spec.proxy is not None:
+        raise Denied(f"{job.ref} belongs to the edge, so entering it requires a token that is not limited to projects")
 
 
 def check_project(caller: Caller, project: str) -> None:

@@ -21,6 +21,8 @@ def loss_lines(loss: Document) -> Iterator[str]:
         yield from table_lines([("JOB", "BACK AFTER", "ON"), *map(_cells, jobs)])
     else:
         yield safe(f"no jobs are running on {abridged(loss['nodes'], MAX_NAMED)}")
+    if traffic := loss.get("traffic"):
+        yield from table_lines([("TRAFFIC", "GAP", "TO"), *map(_traffic_cells, traffic)])
     if loss["outages"]:
         yield safe(f"left without a ready job: {abridged(loss['outages'], MAX_NAMED)}")
     for volume in loss["volumes"]:
@@ -41,6 +43,13 @@ def _cells(job: Document) -> tuple[str, str, str]:
         return name, OUTCOMES.get(job["outcome"], "unknown"), job.get("reason", "")
     notes = ["spare"] * job["spare"] + ["without its latest data"] * bool(job["volumes"])
     return name, format_duration(job["backAfterSeconds"]), job["target"] + (f" ({', '.join(notes)})" if notes else "")
+
+
+def _traffic_cells(row: Document) -> tuple[str, str, str]:
+    name = _qualified(row["name"], row) if row["project"] else row["name"]
+    if row["outcome"] != "back":
+        return name, OUTCOMES.get(row["outcome"], "unknown"), row["reason"]
+    return name, format_duration(row["backAfterSeconds"]) if row["backAfterSeconds"] else "none", row["target"]
 
 
 def _qualified(name: str, owner: Document) -> str:

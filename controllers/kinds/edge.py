@@ -19,6 +19,7 @@ from rmctl.resources.kinds.edge import SERVICE, Edge, EdgeSpec, EdgeStatus, serv
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.route import HTTP, Route
+from rmctl.resources.labels import EDGE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.proxies import PROGRAMS
@@ -50,7 +51,10 @@ class EdgeController:
         proxies = () if resource.deleting else sorted({HTTP, *(route.spec.proxy for route in view.routes)})
         desired = {service_name(proxy): _service(resource.spec, proxy) for proxy in proxies}
         children: tuple[Apply | Delete, ...] = (
-            *(Apply(Ref("node-service", name), document) for name, document in desired.items()),
+            *(
+                Apply(Ref("node-service", name), document, {EDGE_LABEL: resource.name})
+                for name, document in desired.items()
+            ),
             *(Delete(each.ref) for name, each in view.services.items() if name not in desired and not each.deleting),
         )
         acme = None if resource.deleting else resource.spec.acme

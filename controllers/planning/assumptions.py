@@ -10,10 +10,13 @@ from itertools import count
 
 from rmctl.controllers.cloud.instance_description import planned_devices
 from rmctl.controllers.cloud.provider_requests import CHECK, RUN
+from rmctl.controllers.fleet.traffic import enqueue_addresses
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.planning.launch_preview import Launches
-from rmctl.controllers.providers.agent_driver import BEGIN, PREPARE, START, STOP
+from rmctl.controllers.providers import elastic_ips
+from rmctl.controllers.providers.agent_commands import set_rank_command
+from rmctl.controllers.providers.agent_driver import BEGIN, PREPARE, SET_RANK, START, STOP
 from rmctl.controllers.providers.instance_reports import check_ownership, put_newer
 from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop
 from rmctl.controllers.providers.volume_commands import COPY_EFFECTS
@@ -22,6 +25,7 @@ from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.labels import FAILOVER_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, NodeFacts
@@ -30,7 +34,7 @@ from rmctl.resources.records.copy_requests import BackUp, FillCopy, RemoveCopy, 
 from rmctl.resources.records.effect import CANCELLED, Applied, ApplyResult, Deferred, EffectRecord, Rejected
 from rmctl.resources.records.machine import PLANNED
 from rmctl.resources.values import changed
-from rmctl.store import effects, nodes, queue, resources
+from rmctl.store import effects, listing, nodes, queue, resources
 from rmctl.store.auth import secrets
 from rmctl.store.capacity import volumes
 from rmctl.store.db.transaction import Tx
@@ -38,6 +42,7 @@ from rmctl.store.maintenance import epochs
 
 NEVER_SECONDS = 1000 * HOUR
 CLAIM_BATCH_SIZE = 256
+VRRP_SECONDS = 0.75
 UNANSWERED = Deferred("", NEVER_SECONDS)
 
 
@@ -75,6 +80,10 @@ class Assumptions:
         self.dead.update(names)
         for name in sorted(self.dead):
             queue.enqueue(tx, Ref("node", name))
+        for job in resources.labelled(tx, "job", FAILOVER_LABEL, "true"):
+            if job.status.node in names and job.spec.failover_seconds:  # as the overdue detector would
+                self._at(tx.now + job.spec.failover_seconds, partial(queue.enqueue, ref=job.belongs_to))
+        self._at(tx.now + VRRP_SECONDS, self._elect)
 
     def meet(self, job: Job, now: float) -> None:
         """Note how long a job took to start, before a reconcile clears that, and finish a stop that is in progress."""
@@ -90,7 +99,7 @@ class Assumptions:
         while self._agenda and self._agenda[0][0] <= tx.now:
             heappop(self._agenda)[2](tx)
             acted = True
-        for provider in (effects.AGENTS, *sorted(self._fleet.scheduling.clouds)):
+        for provider in (effects.AGENTS, elastic_ips.PROVIDER, *sorted(self._fleet.scheduling.clouds)):
             for claim in effects.claim(tx, provider, limit=CLAIM_BATCH_SIZE, token=tx.new_uuid):
                 effects.record_result(tx, claim, self._respond(tx, claim.record))
                 resources.enqueue_by_uid(tx, claim.record.uid)
@@ -110,6 +119,11 @@ class Assumptions:
             return UNANSWERED
         if effect.kind in COPY_EFFECTS:
             return _change_copy(tx, effect)
+        if effect.kind == SET_RANK and (facts := nodes.facts(tx, effect.target)) is not None:
+            rank = set_rank_command(effect).rank
+            ranks = (replace(rank, held=each.held) if each.ip == rank.ip else each for each in facts.ranks)
+            nodes.put_facts(tx, replace(facts, ranks=tuple(ranks)))
+            self._at(tx.now + VRRP_SECONDS, self._elect)
         if effect.kind in (START, PREPARE):
             return self._start(tx, effect)
         if effect.kind == BEGIN:
@@ -118,6 +132,18 @@ class Assumptions:
             for instance in instances_of(effect) or [effect.request["instance"]]:
                 self._exit(tx, effect.uid, instance)
         return Applied(effect.key)
+
+    def _elect(self, tx: Tx) -> None:
+        """Give each floating address to the live node with the highest rank, as VRRP does."""
+        if not listing.list_refs(tx, "address"):
+            return
+        live = [facts for facts in nodes.all_facts(tx) if facts.ranks and facts.node not in self.dead]
+        claims = sorted((each.rank, each.held, facts.node, each.ip) for facts in live for each in facts.ranks)
+        holders = {ip: node for rank, _, node, ip in claims if rank}
+        for facts in live:
+            ranks = tuple(replace(each, held=holders.get(each.ip) == facts.node) for each in facts.ranks)
+            nodes.put_facts(tx, replace(facts, ranks=ranks))
+        enqueue_addresses(tx)
 
     def _start(self, tx: Tx, effect: EffectRecord) -> ApplyResult:
         request, job = effect.request, resources.by_uid(tx, effect.uid)

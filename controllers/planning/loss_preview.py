@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.job.restart_policy import restart_limit
 from rmctl.controllers.planning.explanation import advice_of, explain
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import describe_brake
+from rmctl.controllers.planning.traffic_preview import TrafficPreview
 from rmctl.controllers.workloads.disruption import is_serving, peers_of
 from rmctl.placement import NodeView
 from rmctl.resources import conditions
@@ -91,6 +92,7 @@ class _Report:
         timeouts = (pool.spec.disconnect.lost_seconds for pool in self._pools.values())
         self._lost_seconds = max((*timeouts, *told), default=0.0)  # a lowered timeout applies once an agent reconnects
         self._advised = 0
+        self._traffic = TrafficPreview(sandbox, nodes, reader)
         sandbox.jobs.clear()
         sandbox.assumptions.boot_seconds.clear()
 
@@ -104,21 +106,25 @@ class _Report:
         rows = [self._row(reader, job) for job in jobs]
         down = (job for job, row in zip(jobs, rows, strict=True) if row["outcome"] == "down")
         machines = (machine for name, machine in sandbox.launches.items() if name not in self._earlier_launches)
-        return {
-            "nodes": list(self._nodes),
-            "jobs": rows,
-            "outages": list(dict.fromkeys(_entry(job) for job in down if not self._has_ready_peer(reader, job))),
-            "volumes": [self._volume(volume) for volume in self._volumes.values()],
-            "launches": [
-                {"instanceType": each.spec["instanceType"], "tier": each.tier, "pricePerHour": each.price}
-                | {"spare": bool(each.spec.get("spare"))}
-                for each in machines
-            ],
-            "assumptions": {
-                "lostSeconds": self._lost_seconds,
-                "bootSeconds": sorted(sandbox.assumptions.boot_seconds),
-            },
-        } | ({"incomplete": sandbox.problem} if sandbox.problem else {})
+        return (
+            {
+                "nodes": list(self._nodes),
+                "jobs": rows,
+                "outages": list(dict.fromkeys(_entry(job) for job in down if not self._has_ready_peer(reader, job))),
+                "volumes": [self._volume(volume) for volume in self._volumes.values()],
+                "launches": [
+                    {"instanceType": each.spec["instanceType"], "tier": each.tier, "pricePerHour": each.price}
+                    | {"spare": bool(each.spec.get("spare"))}
+                    for each in machines
+                ],
+                "assumptions": {
+                    "lostSeconds": self._lost_seconds,
+                    "bootSeconds": sorted(sandbox.assumptions.boot_seconds),
+                },
+            }
+            | ({"traffic": traffic} if (traffic := list(self._traffic.rows(reader))) else {})
+            | ({"incomplete": sandbox.problem} if sandbox.problem else {})
+        )
 
     def _row(self, reader: FleetReader, job: Job) -> Document:
         """`outcome` is back, down, idle (it would not be running anyway) or unknown."""

@@ -45,7 +45,7 @@ TICK_SECONDS = 0.001
 MAX_RECONCILES_PER_STEP = 64
 NEVER_RUN = frozenset({"alert", "schedule", "webhook"})
 """Custom kinds and workflows do not run either, because their lanes have no workers here."""
-SCANNED_KINDS = ("node-service", "template", "volume")
+SCANNED_KINDS = ("node-service", "template", "volume", "edge", "route", "address")
 """The kinds that controllers list rather than look up, so they are copied in advance."""
 OUT_OF_TIME = "the preview reached its time limit"
 
@@ -226,7 +226,7 @@ def _is_in_progress(kind: str, status: object) -> bool:
         case NodeStatus():
             return status.idle_since is None or status.phase != "running"
         case _:
-            return kind not in ("pool", "reservation")
+            return kind not in ("pool", "reservation", "route", "address")
 
 
 class _VirtualClock(Threads):

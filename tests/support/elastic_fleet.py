@@ -44,6 +44,7 @@ from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied, ApplyResult, EffectRecord, Rejected
 from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
+from rmctl.store.specs import texts
 from rmctl.store.store import Store
 from tests.simulation.cloud import SimInstance
 from tests.support import previews
@@ -58,7 +59,7 @@ ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
 SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096, "pricePerHour": 0.1}
 FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
 SCHEDULING = Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443")
-PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "template", "volume")
+PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "route", "template", "volume")
 DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"), *COPY_DRIVERS)
 
 
@@ -203,9 +204,13 @@ class ElasticFleet:
         self._connections = Connections(partial(InlinePromise, self._execute_commands))
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [
-            InlineAgentDriver(AgentDriver(self._connections, secrets=lambda *key: self.secrets.get(key))),
+            InlineAgentDriver(
+                AgentDriver(self._connections, secrets=lambda *key: self.secrets.get(key), texts=self._find_text)
+            ),
             machines,
+            *self._other_drivers(),
         ]
+        self._providers = [driver.provider for driver in drivers]
         self.audit = MachineAudit(self.store, self.clock, [machines])
         self.boot_watch = BootWatch(self.store, RetryingWriter(self.store, self.clock), [machines])
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
@@ -214,6 +219,13 @@ class ElasticFleet:
         self.manager.fleet.hydrate()
         self.store.add_commit_hook(self.manager.reconciler)
         self.facts = UnbatchedFacts(self.store, machine_token=join_token)
+
+    def _find_text(self, digest: str) -> str | None:
+        with self.store.read() as tx:
+            return texts.find(tx, digest)
+
+    def _other_drivers(self) -> list[Any]:
+        return []
 
     def apply(self, name: str, document: Document) -> None:
         """Create a resource, or set these fields of its spec."""
@@ -305,7 +317,7 @@ class ElasticFleet:
     def _settle(self) -> None:
         for _ in range(200):
             reconciles, attempts = self.manager.reconciler.reconcile_count, 0
-            for provider, workers in zip(("agents", "aws"), self.manager.effects, strict=True):
+            for provider, workers in zip(self._providers, self.manager.effects, strict=True):
                 for claim in self.store.write(
                     partial(effects.claim, provider=provider, limit=9, token=self.clock.token)
                 ):

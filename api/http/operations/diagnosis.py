@@ -16,8 +16,9 @@ from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.placement import CONTAINER
+from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.health import health_of
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
@@ -35,7 +36,9 @@ class DiagnosisRoutes(RouteGroup):
     async def diagnose(self, _request: Request) -> Response:
         if problem := await find_write_problem(self._services.store, self._threads):
             raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
-        content = await self._threads.read(lambda tx: diagnosis.content(tx) | describe_agents(tx))
+        content = await self._threads.read(
+            lambda tx: diagnosis.content(tx) | describe_agents(tx) | describe_traffic(tx)
+        )
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
         server = self._services.server
         if self._services.store.server:
@@ -62,6 +65,24 @@ def describe_agents(tx: Tx) -> Document:
         "agents": {facts.node: facts.inventory.agent_version for facts in agents},
         "disconnected": {facts.node: facts.mismatch for facts in disconnected},
         "programsMissing": {program: sorted(_lacking(tx, agents, program)) for program in (RESTIC, RSYNC)},
+    }
+
+
+def describe_traffic(tx: Tx) -> Document:
+    """Return what is wrong with the edge and the addresses, and the edge nodes whose jobs could read private keys."""
+    edges = resources.list_all(tx, "edge")
+    routes = (
+        route for route in resources.list_all(tx, "route") if route.spec.listen and health_of(route).reason == "NoEdge"
+    )
+    unready = (
+        each for each in (*edges, *resources.list_all(tx, "address"), *routes) if health_of(each).status == "False"
+    )
+    agents = filter(None, (nodes.facts(tx, node) for edge in edges for node in edge.status.nodes))
+    return {
+        "trafficProblems": [f"{each.ref} {health_of(each).message}" for each in unready],
+        "sharedEdgeNodes": [
+            each.node for each in agents if any(driver.id == PROCESS for driver in each.inventory.drivers)
+        ],
     }
 
 

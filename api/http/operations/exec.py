@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, keepalive, messages
+from rmctl.api.http import audit, keepalive, messages, projects
 from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
@@ -61,6 +61,7 @@ class ExecRoutes(RouteGroup):
         interval = keepalive.requested_interval(request)
         by = messages.caller(request).name
         token = self._services.token()
+        projects.check_may_enter(messages.caller(request), await self._threads.read(lambda tx: resources.find(tx, ref)))
         instance = await self._threads.write(lambda tx: _choose_instance(tx, ref, command, by))
         exec_command = ExecJob(f"exec:{token}", instance.id, command, seconds, input_)
         return await keepalive.respond(self._run(ref, instance, exec_command), interval)

@@ -206,6 +206,7 @@ def _find_job(tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:
         raise bad_request(error.message) from None
     job = resources.get(tx, ref)
     assert isinstance(job, Job)
+    projects.check_may_enter(caller, job)
     bundle = None if job.owner is None else resources.by_uid(tx, job.owner)
     owner = None if bundle is None else bundle.user
     authorize = partial(_authorize, ref=ref, owner=owner)

@@ -1,0 +1,270 @@
+"""Failover, addresses and routes with the real HAProxy, nginx, keepalived and pebble, in network namespaces.
+
+`./dev traffic` runs them all. The time limits are checked by `./dev bench traffic`.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from tests.support import traffic_scenarios as scenarios
+from tests.support.lan import SUBNET, Lan, a_lan
+from tests.support.traffic_clients import ECHO, FLOATING, Datagrams, a_channel, a_site, in_background
+from tests.support.traffic_scenarios import FRONT, HOST, OWN, active, active_job, document
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.needs("root", "ip", "haproxy", "nginx-stream", "keepalived", "pebble")
+APP = "app.example.com"
+
+
+@pytest.fixture
+def lan() -> Iterator[Lan]:
+    with a_lan() as lan:
+        yield lan
+
+
+def join(lan: Lan, names: str, *addresses: str) -> None:
+    for name in names:
+        lan.join(name, "edge=yes", addresses=addresses)
+
+
+def get(lan: Lan, ip: str, path: str, host: str = "", **headers: str) -> tuple[int, str, str | None]:
+    with closing(lan.connect(ip, host)) as connection:
+        connection.request("GET", path, headers=headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode(), response.getheader("Location")
+
+
+def test_a_site_keeps_serving_through_renewals_route_changes_and_a_rollout(lan: Lan) -> None:
+    join(lan, "ab")
+    a, b = (machine.ip for machine in lan.machines.values())
+    scenarios.start_site(lan, acme=lan.start_pebble(**{APP: b}))
+    lan.apply("bundle", "app", a_site({"host": APP}, {"listen": "7000/tcp"}, port="8300"))
+    lan.wait(f"route/{APP}", "Serving")
+    assert lan.fetch(a, APP) == lan.fetch(b, APP)
+    assert get(lan, a, "/x?y", Host=APP) == (308, "", f"https://{APP}/x?y")
+    assert get(lan, a, "/", Host="other.example.com")[0] == 404
+    headers = get(lan, a, "/headers", APP, **{"X-Forwarded-For": "1.2.3.4"})[1].lower()
+    assert (f"x-forwarded-for: {SUBNET}.1\n" in headers, "1.2.3.4" in headers) == (True, False)
+    lan.wait("route/7000-tcp", "Serving")
+    with closing(lan.connect(a, APP)) as upgraded, lan.socket() as forwarded:
+        upgraded.sock.sendall(
+            f"GET / HTTP/1.1\r\nHost: {APP}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n".encode()
+        )
+        assert upgraded.sock.recv(4096).startswith(b"HTTP/1.1 101")
+        forwarded.connect((b, 7000))
+        client = scenarios.churn(lan, a, changes=2, requests=200)
+        upgraded.sock.sendall(b"still there\n")
+        forwarded.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        assert (client.failures, upgraded.sock.recv(4096), forwarded.recv(12)) == (
+            [],
+            b"still there\n",
+            b"HTTP/1.1 200",
+        )
+    assert " v" in lan.fetch(a, HOST)[1]
+
+
+def test_an_address_follows_the_active_replica(lan: Lan) -> None:
+    join(lan, "ab", FLOATING)
+    scenarios.start_channel(lan, files={"state": {"text": "${replica.state} ${replica.term}", "fill": True}})
+    switched = scenarios.switch_under_load(lan, "switch", "news", "--to", "backup")
+    assert len(set(switched.servers())) == 2
+    states = lan.directory.glob("agents/*/jobs/news.*/state")
+    assert {path.parent.name: path.read_text() for path in states} == {
+        "news.primary.ingest": "standby 2",
+        "news.backup.ingest": "active 2",
+    }
+    scenarios.kill_active_job(lan)
+    until(lambda: lan.holders(FLOATING) == [active_job(lan)["node"]])
+    assert (active(lan)["role"], active(lan)["reason"]) == ("primary", "Exited")
+
+
+@pytest.mark.night
+def test_a_cut_off_node_is_outranked_and_nothing_fails_back(lan: Lan) -> None:
+    join(lan, "ab", FLOATING)
+    scenarios.start_channel(lan)
+    client = Datagrams(lan)
+    with in_background(client.run):
+        time.sleep(6)  # until the next ordinary heartbeat has told the agents to send more of them
+        node, _ = scenarios.cut_active_node(lan)
+        other = lan.machines[active_job(lan)["node"]].ip
+        until(lambda: client.last() == other)
+        lan.heal(node)
+        scenarios.await_standby(lan)
+        until(lambda: len(lan.holders(FLOATING)) == 1)
+        until(lambda: lan.get("address/ingest")["status"]["ranks"] == {active_job(lan)["node"]: 100})
+    assert (active(lan)["term"], active(lan)["reason"], client.last()) == (2, "Overdue", other)
+
+
+@pytest.mark.night
+@pytest.mark.parametrize("on_demotion", ["keep", "restart"])
+def test_a_drain_and_an_update_each_switch_once(lan: Lan, on_demotion: str) -> None:
+    join(lan, "abc", FLOATING)
+    scenarios.start_channel(lan, onDemotion=on_demotion)
+    scenarios.switch_under_load(lan, "drain", active_job(lan)["node"], "--wait")
+    assert (active(lan)["term"], active(lan)["reason"]) == (2, "Planned")
+    client = scenarios.switch_under_load(
+        lan, "apply", "-f", "-", "--wait", stdin=document("news", a_channel("v2", onDemotion=on_demotion))
+    )
+    assert (active(lan)["term"], active(lan)["reason"], client.last()[-2:]) == (3, "Planned", "v2")
+
+
+@pytest.mark.night
+def test_stalls_and_restarts_cause_no_switch_and_a_flapping_link_one(lan: Lan) -> None:
+    join(lan, "ab", FLOATING)
+    scenarios.start_channel(lan)
+    time.sleep(6)
+    for seconds in (1.7, 4, 10, 20):
+        lan.serving.popen.send_signal(signal.SIGSTOP)
+        time.sleep(seconds)
+        lan.serving.popen.send_signal(signal.SIGCONT)
+        time.sleep(4)
+    for name in "ab":
+        lan.stop_agent(name)
+        time.sleep(3)
+        lan.start_agent(name)
+    lan.serving.popen.kill()
+    lan.start_server()
+    scenarios.await_standby(lan)
+    time.sleep(10)
+    assert active(lan)["term"] == 1
+    for _ in range(6):
+        node = active_job(lan)["node"]
+        lan.cut(node)
+        time.sleep(3)
+        lan.heal(node)
+        time.sleep(3)
+    assert active(lan)["term"] == 2
+
+
+@pytest.mark.night
+def test_an_idle_client_follows_an_overlapping_move(lan: Lan) -> None:
+    join(lan, "ab")
+    lan.apply("edge", "edge", {"nodes": "edge=yes"})
+    lan.set_certificate("lan", HOST)
+    lan.apply("bundle", "shop", a_site(OWN, migrationStrategy="overlap"), "--wait")
+    lan.wait(f"route/{HOST}", "Serving")
+    with closing(lan.connect(lan.machines["a"].ip, HOST)) as connection:
+        connection.request("POST", "/", b"x")
+        before = connection.getresponse().read()
+        lan.ok("migrate", "shop/primary/web", "--wait")
+        connection.request("POST", "/", b"x")
+        response = connection.getresponse()
+        assert (response.status, response.read() == before) == (200, False)
+
+
+@pytest.mark.night
+def test_a_udp_route_survives_other_changes_and_a_busy_port_fails_alone(lan: Lan) -> None:
+    join(lan, "ab")
+    a = lan.machines["a"]
+    scenarios.start_site(lan)
+    udp = a_channel(command=[*ECHO, "udp", "0.0.0.0", "9000"], address=None, routes=[{"listen": "9100/udp"}])
+    lan.apply("bundle", "news", udp, "--wait")
+    lan.wait("route/9100-udp", "Serving")
+    for machine in lan.machines.values():
+        lan.spawn(machine, *ECHO, "http", "0.0.0.0", "7000")
+    client = Datagrams(lan, a.ip, 9100)
+    with in_background(client.run):
+        lan.apply("bundle", "late", a_site({"listen": "7000/tcp"}, port="8300"))
+        requests = scenarios.churn(lan, a.ip, changes=20, requests=5000)
+    assert (client.lost(), requests.failures) == (0, [])
+    assert "Address already in use" in lan.wait("route/7000-tcp", "NoEdge")
+    with in_background(client.run):
+        lan.ok("switch", "news", "--to", "backup")
+        until(lambda: len(client.servers()) == 2)
+
+
+@pytest.mark.night
+def test_a_server_that_is_killed_during_an_order_issues_one_certificate(lan: Lan) -> None:
+    join(lan, "a")
+    hosts = [f"h{number}.example.com" for number in range(6)]
+    lan.apply(
+        "edge",
+        "edge",
+        {"nodes": "edge=yes", "acme": lan.start_pebble(**dict.fromkeys(hosts, lan.machines["a"].ip))},
+        "--wait",
+    )
+    lan.apply("bundle", "app", a_site(), "--wait")
+    points = [f"{point}:{hit}" for hit in (2, 3) for point in ("after-intent", "after-apply", "after-receipt")]
+    for number, point in enumerate(points, 1):
+        lan.serving.popen.terminate()
+        lan.serving.popen.wait()
+        (config := lan.directory / "kill.toml").write_text(f'killAt = "{point}"\n')
+        server = lan.start_server("--config", str(config))
+        lan.wait("edge/edge", "Serving")
+        lan.rmctl("apply", "-f", "-", stdin=document("app", a_site(*({"host": host} for host in hosts[:number]))))
+        assert server.popen.wait(60) == -signal.SIGKILL
+        lan.start_server()
+        lan.wait(f"route/{hosts[number - 1]}", "Serving")
+        assert lan.pebble_log().count("Issued certificate") == number
+
+
+@pytest.mark.night
+def test_a_failed_order_quotes_the_authority_and_can_be_retried(lan: Lan) -> None:
+    join(lan, "a")
+    lan.apply("edge", "edge", {"nodes": "edge=yes", "acme": lan.start_pebble()})
+    lan.apply("bundle", "app", a_site({"host": APP}))
+    until(lambda: lan.ready(f"route/{APP}"), lambda ready: "the certificate authority says" in ready.get("message", ""))
+    assert f"rmctl reconcile route/{APP}" in lan.ok("why", f"route/{APP}")
+    lan.hub.run(f"echo {lan.machines['a'].ip} {APP} >> /etc/hosts")
+    time.sleep(6)  # pebble caches that file
+    lan.ok("reconcile", f"route/{APP}")
+    lan.wait(f"route/{APP}", "Serving")
+
+
+@pytest.mark.night
+def test_one_of_two_projects_gets_a_host(lan: Lan) -> None:
+    claim = document("app", a_site({"host": APP}))
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(lambda project: lan.rmctl("-n", project, "apply", "-f", "-", stdin=claim), ("x", "y")))
+    assert sorted(result.code for result in results) == [0, 3]
+
+
+@pytest.mark.night
+def test_the_edge_address_fails_over_without_the_server(lan: Lan) -> None:
+    join(lan, "abc", FRONT)
+    lan.apply("address", "front", {"ip": FRONT})
+    scenarios.start_site(lan, address="front")
+    lan.wait("address/front", "Held")
+    (first,) = lan.holders(FRONT)
+    lan.ok("drain", first, "--wait")
+    until(lambda: lan.holders(FRONT), lambda names: len(names) == 1 and names != [first])
+    lan.ok("uncordon", first)
+    until(lambda: list(lan.get("address/front")["status"]["ranks"].values()) == [100] * 3)
+    (holder,) = lan.holders(FRONT)
+    lan.serving.popen.kill()
+    lan.cut(holder)
+    until(lambda: lan.fetch(FRONT, HOST, timeout=0.3)[0] == 200)
+    lan.heal(holder)
+    until(lambda: len(lan.holders(FRONT)) == 1)
+
+
+@pytest.mark.night
+def test_a_containers_only_agent_runs_the_proxies_and_restarts_a_killed_one(lan: Lan) -> None:
+    lan.join("a")
+    edge = lan.join("e", "edge=yes", flags=("--containers-only", "--allow", "edge", "--engine", "unix:/run/none.sock"))
+    scenarios.start_site(lan)
+    lan.apply("bundle", "tcp", a_site({"listen": "7000/tcp"}, port="8300"), "--wait")
+    lan.wait("route/7000-tcp", "Serving")
+    before = lan.get("job/rmctl-edge-7000-tcp/primary/e")["status"]["instanceId"]
+    for process in edge.processes():
+        if process.name() in ("nginx", "haproxy"):
+            process.kill()
+    until(
+        lambda: lan.get("job/rmctl-edge-7000-tcp/primary/e")["status"],
+        lambda job: job.get("readyAt") and job["instanceId"] != before,
+    )
+    until(lambda: lan.fetch(edge.ip, HOST)[0] == 200)
+    lan.ok("delete", "edge/edge", "--wait")
+    assert [job["spec"]["bundle"] for job in json.loads(lan.ok("get", "jobs", "-o", "json"))["items"]] == [
+        "shop",
+        "shop",
+        "tcp",
+    ]
