@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 
 from rmctl.agent.container_options import ContainerOptions, options_from_document, options_from_wire
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.jobs import proxies
+from rmctl.agent.proxy_programs import command_of
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
@@ -252,7 +252,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         instance=start.instance_id,
         instance_key=start.instance_key,
         attempt=start.attempt,
-        command=proxies.command_of(proxy) if proxy else tuple(start.command),
+        command=command_of(proxy) if proxy else tuple(start.command),
         proxy=proxy,
         image=start.image,
         working_dir=start.working_dir or ".",

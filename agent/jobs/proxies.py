@@ -3,41 +3,27 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from subprocess import STDOUT
-from typing import TYPE_CHECKING
 
 import anyio
 from anyio import to_thread
 
 from rmctl.agent.errors import JobRejected
-from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
-from rmctl.resources.records.proxies import CONFIG, PROGRAMS, REVISION_SOCKET
+from rmctl.agent.proxy_programs import CANDIDATE, command_of
+from rmctl.agent.start_request import JobFile
+from rmctl.resources.records.effect import INVALID_SPEC
+from rmctl.resources.records.proxies import CONFIG, REVISION_SOCKET
 
-if TYPE_CHECKING:
-    from rmctl.agent.start_request import JobFile
-
-CANDIDATE = f"{CONFIG}.new"
 NGINX_MODULES = "/usr/lib/nginx/modules"
 CHECK_TIMEOUT_SECONDS = 10.0
 MAX_SIGNALS = 5
 POLLS_PER_SIGNAL, POLL_SECONDS = 50, 0.02
 MAX_ERROR_LENGTH = 400
-
-
-def command_of(name: str, *, check: bool = False) -> tuple[str, ...]:
-    """Return the command line of a proxy, or of its checker. Raises JobRejected if it is not installed."""
-    if (program := PROGRAMS.get(name)) is None:
-        raise JobRejected(INVALID_SPEC, f"command: expected one of {', '.join(PROGRAMS)} for a proxy")
-    path = shutil.which(name, path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin")
-    if path is None:
-        raise JobRejected(NO_PROGRAM, f"{name} is not installed (on Debian: apt install {program.packages})")
-    return (path, *program.check, CANDIDATE) if check else (path, *program.run, CONFIG)
 
 
 def prepare(directory: Path) -> None:

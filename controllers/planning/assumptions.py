@@ -81,7 +81,7 @@ class Assumptions:
         for name in sorted(self.dead):
             queue.enqueue(tx, Ref("node", name))
         for job in resources.labelled(tx, "job", FAILOVER_LABEL, "true"):
-            if job.status.node in names and job.spec.failover_seconds:  # as the overdue detector would
+            if isinstance(job, Job) and job.status.node in names and job.spec.failover_seconds:
                 self._at(tx.now + job.spec.failover_seconds, partial(queue.enqueue, ref=job.belongs_to))
         self._at(tx.now + VRRP_SECONDS, self._elect)
 

@@ -203,6 +203,7 @@ def test_a_failing_host_is_ordered_four_times_in_an_hour(fleet: TrafficFleet) ->
     assert fleet.condition(f"route/{HOST}", "CertificateFailed")[1].startswith("no such host. Retrying at")
 
 
+@pytest.mark.night
 def test_an_elastic_ip_follows_the_job_although_a_response_is_lost(fleet: TrafficFleet) -> None:
     calls = []
 

@@ -41,20 +41,28 @@ class Machine:
     def __init__(self, ip: str) -> None:
         self.ip = ip
         self.holder = subprocess.Popen(
-            ["unshare", "-n", "-m", "sh", "-c", PRIVATE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PATH": PATH}
+            ["unshare", "-n", "-m", "sh", "-c", PRIVATE],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={"PATH": PATH},
         )
         assert self.holder.stdout.readline() == b"ready\n"
         self.enter = ("nsenter", "-t", str(self.holder.pid), "-n", "-m", "--")
 
     def run(self, script: str) -> str:
-        return subprocess.run([*self.enter, "sh", "-ec", script], check=True, stdout=subprocess.PIPE, text=True, env={"PATH": PATH}).stdout
+        return subprocess.run(
+            [*self.enter, "sh", "-ec", script], check=True, stdout=subprocess.PIPE, text=True, env={"PATH": PATH}
+        ).stdout
 
     def processes(self) -> list[psutil.Process]:
         """Everything in this machine's namespace, which only this test has put there."""
         own, found = Path(f"/proc/{self.holder.pid}/ns/net").readlink(), []
         for process in psutil.process_iter():
             with suppress(OSError):
-                if Path(f"/proc/{process.pid}/ns/net").readlink() == own and process.pid not in (self.holder.pid, os.getpid()):
+                if Path(f"/proc/{process.pid}/ns/net").readlink() == own and process.pid not in (
+                    self.holder.pid,
+                    os.getpid(),
+                ):
                     found.append(process)
         return found
 
@@ -90,7 +98,10 @@ class Lan(Fleet):
 
     def add_machine(self, name: str) -> Machine:
         machine = self.machines[name] = Machine(f"{SUBNET}.{len(self.machines) + 2}")
-        self.hub.run(f"ip link add to-{name} type veth peer name eth0 netns {machine.holder.pid}; ip link set to-{name} master lan up")
+        self.hub.run(
+            f"ip link add to-{name} type veth peer name eth0 netns {machine.holder.pid};"
+            f"ip link set to-{name} master lan up"
+        )
         machine.run(f"ip addr add {machine.ip}/24 dev eth0; ip link set eth0 up")
         return machine
 
@@ -105,7 +116,18 @@ class Lan(Fleet):
 
     def _agent_flags(self, name: str) -> tuple[str, ...]:
         data = str(self.directory / "agents" / name)
-        return ("--server", f"tls://{SERVER}:7443", "--address", self.machines[name].ip, "--capacity", "8", "--engine", "none", "--data", data)
+        return (
+            "--server",
+            f"tls://{SERVER}:7443",
+            "--address",
+            self.machines[name].ip,
+            "--capacity",
+            "8",
+            "--engine",
+            "none",
+            "--data",
+            data,
+        )
 
     def stop_agent(self, name: str) -> None:
         self.agents[name].popen.terminate()
@@ -161,7 +183,10 @@ class Lan(Fleet):
         try:
             stream.settimeout(timeout)
             stream.connect((ip, 443 if host else 80))
-            connection.sock, connection.auto_open = context.wrap_socket(stream, server_hostname=host) if host else stream, 0
+            connection.sock, connection.auto_open = (
+                context.wrap_socket(stream, server_hostname=host) if host else stream,
+                0,
+            )
         except OSError:
             stream.close()
             raise
@@ -209,12 +234,22 @@ class Lan(Fleet):
         chain, key = a_certificate("localhost")
         (self.directory / "pebble.crt").write_text(chain)
         (self.directory / "pebble.key").write_text(key)
-        self.hub.run("".join(f"echo {ip} {host} >> /etc/hosts;" for host, ip in hosts.items()) + "echo nameserver 127.0.0.1 > /etc/resolv.conf")
+        self.hub.run(
+            "".join(f"echo {ip} {host} >> /etc/hosts;" for host, ip in hosts.items())
+            + "echo nameserver 127.0.0.1 > /etc/resolv.conf"
+        )
         files = {"certificate": f"{self.directory}/pebble.crt", "privateKey": f"{self.directory}/pebble.key"}
-        (config := self.directory / "pebble.json").write_text(json.dumps({"pebble": {"listenAddress": "127.0.0.1:14000", "httpPort": 80, **files}}))
+        (config := self.directory / "pebble.json").write_text(
+            json.dumps({"pebble": {"listenAddress": "127.0.0.1:14000", "httpPort": 80, **files}})
+        )
         self.spawn(self.hub, "pebble", "-config", str(config), env={"PATH": PATH, "PEBBLE_VA_NOSLEEP": "1"})
         until(self.pebble_log, lambda text: "Listening on" in text)
-        return {"email": "ops@example.com", "agreeToTerms": True, "directory": "https://localhost:14000/dir", "caCertificate": chain}
+        return {
+            "email": "ops@example.com",
+            "agreeToTerms": True,
+            "directory": "https://localhost:14000/dir",
+            "caCertificate": chain,
+        }
 
     def pebble_log(self) -> str:
         return (self.directory / "pebble.log").read_text()
@@ -245,7 +280,11 @@ def a_certificate(*hosts: str, days: float = 30, key: Any = None) -> tuple[str, 
     """Return a self-signed certificate and its key, as PEM."""
     key, now = key or ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, hosts[0])])
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now - timedelta(days=2), now + timedelta(days=days))
+    certificate = x509.CertificateBuilder(
+        name, name, key.public_key(), x509.random_serial_number(), now - timedelta(days=2), now + timedelta(days=days)
+    )
     certificate = certificate.add_extension(x509.SubjectAlternativeName(list(map(x509.DNSName, hosts))), critical=False)
-    private = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    private = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     return certificate.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode(), private.decode()

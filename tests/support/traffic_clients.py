@@ -61,7 +61,7 @@ class Datagrams:
     def run(self, stop: threading.Event) -> None:
         with self._lan.socket(socket.SOCK_DGRAM) as client:
             client.connect(self._target)
-            client.setblocking(False)  # noqa: FBT003
+            client.setblocking(False)
             for number in count():
                 with suppress(OSError):
                     client.send(b"%d" % number)
