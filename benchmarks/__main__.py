@@ -31,6 +31,7 @@ SUITES = (
     "schedulers",
     "streams",
     "volumes",
+    "traffic",
     "cost",
 )
 

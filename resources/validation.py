@@ -34,6 +34,10 @@ SCALARS = ("int", "str", "float", "bool")
 """The labels that pydantic uses for union members in error locations, which could be mistaken for field names."""
 
 
+CLAIMED = "claimed"
+"""The code of a field that is valid, but names something that belongs to another resource."""
+
+
 @dataclass(frozen=True)
 class FieldError:
     """An error in a field such as `spec.jobs[1].requirements`, with an optional hint on how to fix it."""

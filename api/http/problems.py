@@ -10,7 +10,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.names import Ref, job_key
-from rmctl.resources.validation import FieldError, Invalid
+from rmctl.resources.validation import CLAIMED, FieldError, Invalid
 from rmctl.store import errors as store_errors
 
 
@@ -147,9 +147,10 @@ def invalid(errors: Sequence[FieldError], ref: Ref | None = None) -> Problem:
     """Combine all field errors of a document into one problem."""
     causes = [Cause(error.message, error.path, error.reason, error.hint, code=error.code) for error in errors]
     text = "; ".join(map(str, errors))
+    is_conflict = {error.code for error in errors} == {CLAIMED}
     return Problem(
-        422,
-        "Invalid",
+        409 if is_conflict else 422,
+        "AlreadyExists" if is_conflict else "Invalid",
         f"{display_name(ref)}: {text}" if ref else text,
         ref=ref,
         causes=causes,

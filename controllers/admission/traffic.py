@@ -14,7 +14,7 @@ from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY
 from rmctl.resources.names import Ref
-from rmctl.resources.validation import FieldError, Invalid, parse
+from rmctl.resources.validation import CLAIMED, FieldError, Invalid, parse
 
 
 def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[FieldError | str]:
@@ -34,13 +34,17 @@ def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[Field
             yield FieldError(path, f'"{name}" cannot be claimed: {refusal}')
         elif rival is not None and rival.project == ref.project:
             yield FieldError(
-                path, f'"{name}" is already used by {rival}', "remove it there, in the same apply or before"
+                path,
+                f'"{name}" is already used by {rival}',
+                "remove it there, in the same apply or before",
+                code=CLAIMED,
             )
         elif rival is not None:
             yield FieldError(
                 path,
                 f'"{name}" is already used by another project',
                 "an administrator sees which with: rmctl get routes -A",
+                code=CLAIMED,
             )
     routes = {name for _, (kind, name) in spec.claims() if kind == "route"}
     if (

@@ -20,7 +20,10 @@ from tests.support.traffic_clients import ECHO, FLOATING, Datagrams, a_channel, 
 from tests.support.traffic_scenarios import FRONT, HOST, OWN, active, active_job, document
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.needs("root", "ip", "haproxy", "nginx-stream", "keepalived", "pebble")
+pytestmark = [
+    pytest.mark.needs("root", "ip", "haproxy", "nginx-stream", "keepalived", "pebble"),
+    pytest.mark.timeout(600),
+]
 APP = "app.example.com"
 
 
@@ -55,9 +58,8 @@ def test_a_site_keeps_serving_through_renewals_route_changes_and_a_rollout(lan: 
     assert (f"x-forwarded-for: {SUBNET}.1\n" in headers, "1.2.3.4" in headers) == (True, False)
     lan.wait("route/7000-tcp", "Serving")
     with closing(lan.connect(a, APP)) as upgraded, lan.socket() as forwarded:
-        upgraded.sock.sendall(
-            f"GET / HTTP/1.1\r\nHost: {APP}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n".encode()
-        )
+        upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a2V5"
+        upgraded.sock.sendall(f"GET / HTTP/1.1\r\nHost: {APP}\r\n{upgrade}\r\n\r\n".encode())
         assert upgraded.sock.recv(4096).startswith(b"HTTP/1.1 101")
         forwarded.connect((b, 7000))
         client = scenarios.churn(lan, a, changes=2, requests=200)
@@ -254,9 +256,7 @@ def test_a_containers_only_agent_runs_the_proxies_and_restarts_a_killed_one(lan:
     lan.apply("bundle", "tcp", a_site({"listen": "7000/tcp"}, port="8300"), "--wait")
     lan.wait("route/7000-tcp", "Serving")
     before = lan.get("job/rmctl-edge-7000-tcp/primary/e")["status"]["instanceId"]
-    for process in edge.processes():
-        if process.name() in ("nginx", "haproxy"):
-            process.kill()
+    edge.kill_all("nginx", "haproxy")
     until(
         lambda: lan.get("job/rmctl-edge-7000-tcp/primary/e")["status"],
         lambda job: job.get("readyAt") and job["instanceId"] != before,

@@ -17,7 +17,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.headers.get("Upgrade") == "websocket":
-            self.wfile.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
+            self.wfile.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n")
+            self.wfile.write(b"Sec-WebSocket-Accept: unchecked\r\n\r\n")
             for line in self.rfile:
                 self.wfile.write(line)
             return

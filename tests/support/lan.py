@@ -66,10 +66,11 @@ class Machine:
                     found.append(process)
         return found
 
-    def kill_all(self) -> None:
+    def kill_all(self, *names: str) -> None:
         for process in self.processes():
             with suppress(psutil.NoSuchProcess):
-                process.kill()
+                if not names or process.name() in names:
+                    process.kill()
 
 
 class Lan(Fleet):

@@ -30,7 +30,6 @@ PROGRAMS = {
     "cni": Program("containernetworking-plugins", "lib/cni/portmap", "portmap"),
     "curl": Program("curl"),
     "docker-registry": Program("docker-registry"),
-    "ffmpeg": Program("ffmpeg"),
     "git": Program("git"),
     "haproxy": Program("haproxy", "sbin/haproxy"),
     "ip": Program("iproute2", "sbin/ip"),
@@ -47,12 +46,10 @@ PROGRAMS = {
     "promtool": Program("prometheus"),
     "restic": Program("restic"),
     "rsync": Program("rsync"),
-    "srt-live-transmit": Program("srt-tools"),
     "ssh": Program("openssh-client"),
     "sshd": Program("openssh-server", "sbin/sshd"),
     "systemd-analyze": Program("systemd"),
     "tmux": Program("tmux"),
-    "wrk": Program("wrk"),
 }
 
 

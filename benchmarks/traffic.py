@@ -1,0 +1,163 @@
+"""Measures failover, switches, reloads and a route's throughput in network namespaces; `traffic=N` sets the rounds."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import statistics
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from http.client import HTTPException
+from itertools import pairwise
+from pathlib import Path
+
+from benchmarks.results import Result
+from tests.support import traffic_scenarios as scenarios
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.lan import Lan, a_certificate, a_lan
+from tests.support.traffic_clients import FLOATING, in_background
+from tests.support.traffic_scenarios import HOST, OWN, active_job
+from tests.support.waiting import until
+
+CHANNEL = Path(__file__).parent.parent / "examples/15-live-channel"
+BACKEND = """\
+daemon off; pid nginx.pid; events {}
+http { access_log off; keepalive_requests 1000000; server { listen 8101; return 200 ok; } }
+"""
+PLAIN = """\
+defaults
+    mode http
+    timeout connect 2s
+    timeout client 1m
+    timeout server 1m
+listen site
+    bind :8443 ssl crt {pem}
+    option forwardfor
+    server backend {ip}:8101
+"""
+
+
+def measure(rounds: int = 10) -> Iterator[Result]:
+    if not all(map(shutil.which, ("wrk", "ffmpeg", "srt-live-transmit"))):
+        raise SystemExit("bench traffic: requires root, `./dev setup` and `apt install wrk ffmpeg srt-tools`")
+    for scenario in (_failover, _routes, _stream):
+        with a_lan() as lan:
+            yield from scenario(lan, rounds)
+
+
+def _slowest(name: str, seconds: list[float], limit: float) -> Result:
+    text = f"median {statistics.median(seconds):.2f} s, at most {max(seconds):.2f} s in {len(seconds)}"
+    return Result(name, text, f"≤ {limit:g} s", max(seconds) <= limit)
+
+
+def _failover(lan: Lan, rounds: int) -> Iterator[Result]:
+    for name in "ab":
+        lan.join(name, addresses=(FLOATING,))
+    scenarios.start_channel(lan)
+    roles = ("backup", "primary")
+    clients = [scenarios.switch_under_load(lan, "switch", "news", "--to", roles[n % 2]) for n in range(rounds)]
+    yield _slowest("UDP lost in a switch", [client.lost() / 100 for client in clients], 0.1)
+    cuts, kills = [], []
+    for _ in range(rounds):
+        _start_afresh(lan)
+        kills.append(scenarios.kill_active_job(lan))
+        _start_afresh(lan)
+        time.sleep(6)  # until an ordinary heartbeat has told the agents to send more of them
+        node, seconds = scenarios.cut_active_node(lan)
+        cuts.append(seconds)
+        lan.heal(node)
+        lan.ok("wait", f"node/{node}")
+    yield _slowest("killed job replaced", kills, 1)
+    yield _slowest("cut-off node replaced", cuts, 3)
+
+
+def _start_afresh(lan: Lan) -> None:
+    """A new bundle has no hold-down and no restart backoff."""
+    lan.ok("delete", "bundle/news", "--wait")
+    scenarios.start_channel(lan)
+
+
+def _routes(lan: Lan, rounds: int) -> Iterator[Result]:
+    edge = lan.join("a", "edge=yes")
+    scenarios.start_site(lan)
+    client = scenarios.churn(lan, edge.ip, changes=2 * rounds, requests=500 * rounds)
+    failed = len(client.failures)
+    text = f"{failed} of {failed + len(client.bodies):,} in {2 * rounds} renewals and changes, and a rollout"
+    yield Result("failed requests", text, "0", not failed)
+
+    lan.ok("delete", "bundle/shop", "--wait")
+    nginx = {
+        "command": ["/usr/sbin/nginx", "-e", "stderr", "-p", ".", "-c", "nginx.conf"],
+        "files": {"nginx.conf": BACKEND},
+    }
+    web = a_job_entry(**nginx, routes=[OWN], requirements={"requiredHostPorts": ["8101/tcp"]})
+    lan.apply("bundle", "shop", a_bundle(web, pool="default"), "--wait")
+    lan.wait(f"route/{HOST}", "Serving")
+    (pem := lan.directory / "plain.pem").write_text("".join(a_certificate(HOST)))
+    (config := lan.directory / "plain.cfg").write_text(PLAIN.format(pem=pem, ip=edge.ip))
+    lan.spawn(edge, "haproxy", "-db", "-f", str(config))
+    lan.hub.run(f"echo {edge.ip} {HOST} >> /etc/hosts")
+    time.sleep(1)
+    samples = [[_requests_per_second(lan, port) for port in (443, 8443)] for _ in range(5)]
+    route, plain = map(statistics.median, zip(*samples, strict=True))
+    text = f"{route / plain:.2f} × plain HAProxy ({route:,.0f} and {plain:,.0f} per second)"
+    yield Result("requests through a route", text, "≥ 0.7 ×", route >= 0.7 * plain)
+
+
+def _requests_per_second(lan: Lan, port: int) -> float:
+    output = lan.hub.run(f"wrk -t1 -c32 -d3s https://{HOST}:{port}/")
+    assert "Non-2xx" not in output, output
+    return float(re.findall(r"Requests/sec:\s*(\S+)", output)[0])
+
+
+def _stream(lan: Lan, _rounds: int) -> Iterator[Result]:
+    """Run the example, with a local address and certificate."""
+    edge = lan.join("e", "edge=yes", flags=("--containers-only", "--allow", "edge", "--engine", "unix:/run/none.sock"))
+    for name in "abc":
+        lan.join(name, addresses=(FLOATING,))
+    lan.apply("edge", "edge", {"nodes": "edge=yes"})
+    lan.set_certificate("lan", HOST)
+    manifest = Path(shutil.copytree(CHANNEL, lan.directory / "channel")) / "channel.yaml"
+    text = manifest.read_text().replace("192.0.2.10", FLOATING)
+    manifest.write_text(text.replace("host: tv.example.com", f"host: {HOST}, certificate: {{secret: lan}}"))
+    lan.ok("apply", "-f", str(manifest), "--wait")
+    lan.spawn(lan.hub, "srt-live-transmit", "udp://:5000", f"srt://{FLOATING}:9000")
+    source = "ffmpeg -re -f lavfi -i testsrc -c:v libx264 -preset ultrafast -tune zerolatency -g 25 -f mpegts"
+    lan.spawn(lan.hub, *source.split(), "udp://127.0.0.1:5000?pkt_size=1316")
+
+    def die(node: str) -> None:
+        lan.cut(node)
+        lan.machines[node].kill_all()
+
+    for name, fault in (("a drain", lambda node: lan.ok("drain", node, "--wait")), ("a node's death", die)):
+        scenarios.await_standby(lan)
+        viewer = Viewer(lan, edge.ip)
+        with in_background(viewer.run):
+            viewer.watch(8)
+            fault(active_job(lan, job="live")["node"])
+            viewer.watch(8)
+        yield Result(f"off air in {name}", f"{viewer.off_air_seconds():.1f} s", "", None)
+
+
+class Viewer:
+    """Polls the playlist, and records when each one-second segment first appears."""
+
+    def __init__(self, lan: Lan, ip: str) -> None:
+        self._lan, self._ip = lan, ip
+        self._seen: dict[str, float] = {}
+
+    def run(self, stop: threading.Event) -> None:
+        while not stop.wait(0.05):
+            with suppress(OSError, HTTPException), closing(self._lan.connect(self._ip, HOST, 0.5)) as connection:
+                connection.request("GET", "/live.m3u8")
+                for segment in re.findall(r"live\d+\.ts", connection.getresponse().read().decode())[-1:]:
+                    self._seen.setdefault(segment, time.monotonic())
+
+    def watch(self, segments: int) -> None:
+        total = len(self._seen) + segments
+        until(lambda: len(self._seen) >= total)
+
+    def off_air_seconds(self) -> float:
+        return max(later - earlier for earlier, later in pairwise(self._seen.values())) - 1
