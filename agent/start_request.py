@@ -22,12 +22,12 @@ from rmctl.api.proto.translate import (
 )
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
+from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.container_options import check_host_name
 from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.images import DIGEST, split_mode
 
-PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
 SAFE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}", re.ASCII)
 LOOPBACK = "127.0.0.1"
 RUN_TIME = "RM_RUN_TIME"
@@ -53,7 +53,7 @@ class Probe:
 
 @dataclass(frozen=True)
 class Container:
-    """Container options. `inner_ports` maps host ports to container ports where the two differ."""
+    """Container options. `inner_ports` maps a host port or range to its first container port, if they differ."""
 
     network: str = ""
     user: str = ""
@@ -370,9 +370,8 @@ def _validate(request: StartRequest) -> None:
     if any("\0" in part for part in request.command):
         raise InvalidSpec("command: must not contain a null character")
     for port in request.ports:
-        match = PORT.fullmatch(port)
-        if match is None or not 1 <= int(match[1]) <= 65535:
-            raise InvalidSpec(f'ports: "{port}" must be PORT/tcp, PORT/udp or PORT/sctp')
+        if not is_host_port(port):
+            raise InvalidSpec(f'ports: "{port}" must be PORT/tcp, PORT/udp or PORT/sctp, where PORT may be a range')
     if any("\0" in device or "," in device for device in request.devices):
         raise InvalidSpec("devices: ids must not contain a comma or a null character")
     if request.container.image_digest and not DIGEST.fullmatch(request.container.image_digest):

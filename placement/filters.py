@@ -15,6 +15,7 @@ from rmctl.placement.claims import devices_on
 from rmctl.placement.context import PlanContext
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken, visible_owner_name
+from rmctl.resources.ports import find_overlap
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE
 
 DEDICATED = "dedicated="
@@ -139,7 +140,7 @@ def fits(request: Request, node: NodeView, context: PlanContext) -> str | None:
 
 def ports(request: Request, node: NodeView, context: PlanContext) -> str | None:
     for port in request.asked_ports:
-        if port in node.taken_ports:
+        if find_overlap(port, node.taken_ports):
             return wording.port_in_use(port)
     return None
 

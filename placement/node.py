@@ -10,6 +10,7 @@ from rmctl.placement.amounts import NOTHING, Amounts
 from rmctl.placement.devices.topology import WHOLE, NodeDevices
 from rmctl.placement.request import SYSTEM_PREFIX, Request
 from rmctl.resources.intervals import Hold, effective_end, overlap, peak
+from rmctl.resources.ports import find_conflict
 from rmctl.resources.records.allocation import DRAINING
 
 NO_SCHEDULE_ORDER = (
@@ -144,7 +145,7 @@ class NodeView:
         pending = []
         for claim in self.services:
             after = held.plus(claim.amounts)
-            if claim.owner not in owners and self.capacity.covers(after) and ports.isdisjoint(claim.ports):
+            if claim.owner not in owners and self.capacity.covers(after) and not find_conflict(claim.ports, ports):
                 pending.append(claim)
                 held = after
                 ports.update(claim.ports)

@@ -21,6 +21,7 @@ from rmctl.placement.request import Request
 from rmctl.placement.result import Outcome, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.usage import Demand, demand_of, demand_of_claim
+from rmctl.resources.ports import find_conflict
 
 Finder = Callable[[Request, FleetView, PoolPolicy], Outcome]
 NO_NODE = Unschedulable("no node would fit")
@@ -64,7 +65,7 @@ def jobs_in_the_way(request: Request, node: NodeView) -> list[Claim]:
 
     def usefulness(claim: Claim) -> tuple[bool, int, bool, int, str]:
         held = demand_of_claim(claim, node)
-        blocks = claim.exclusive or not set(claim.ports).isdisjoint(request.ports)
+        blocks = claim.exclusive or find_conflict(request.ports, claim.ports)
         devices = sum(held[kind] for kind in kinds)
         return not blocks, -devices, claim.end is None, -claim.amounts.capacity_milli, claim.allocation
 

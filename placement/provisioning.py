@@ -15,6 +15,7 @@ from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.wording import pinned, port_in_use, shortage
+from rmctl.resources.ports import find_conflict
 
 MAX_NAMED_TYPES = 4
 
@@ -93,7 +94,7 @@ def shape_rejection(request: Request, shape: Shape, tier: str, services: tuple[S
     if services:
         empty = replace(empty, services=expected_service_claims(services, empty))
     shortfall = shortage(empty.free, request.asked)
-    taken = next((port for port in request.asked_ports if port in empty.taken_ports), None)
+    taken = find_conflict(request.asked_ports, empty.taken_ports)
     if shortfall is not None or taken is not None:
         return f"an empty {shape.instance_type} {shortfall or port_in_use(taken or '')}"
     if request.want is not None:

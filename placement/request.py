@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
@@ -10,6 +9,7 @@ from typing import Literal, NamedTuple
 from rmctl.placement.amounts import RESOURCES, Amounts
 from rmctl.placement.devices.matching import Ask, DeviceRequest, device_request
 from rmctl.placement.errors import InvalidRequest
+from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
 from rmctl.resources.records.permissions import EDGE
 
@@ -19,7 +19,6 @@ DRIVER_PREFIX = "rmctl/driver."
 TRAFFIC = "traffic"
 PERMISSION_PREFIX = "rmctl/allow."
 SYSTEM_PREFIX = "rmctl/"
-PORT = re.compile(r"[1-9]\d{0,4}/(tcp|udp|sctp)")
 SameZone = Literal["hard", "soft", "off"]
 SparePreference = Literal["avoid", "prefer", "any"]
 
@@ -126,7 +125,7 @@ class Request:
         if not self.asked.covers(self.amounts):
             raise InvalidRequest("room", "must not be less than the job's own amounts")
         for port in self.asked_ports:
-            if not PORT.fullmatch(port) or int(port.split("/")[0]) > 65535:
+            if not is_host_port(port):
                 raise InvalidRequest("ports", f'"{port}" is not PORT/tcp, PORT/udp or PORT/sctp')
 
     @property
@@ -202,7 +201,7 @@ def label_text(key: str, value: str) -> str:
     if key == driver_label(STREAMS):
         return "support for interactive jobs and file copies (upgrade its agent)"
     if key == driver_label(TRAFFIC):
-        return "support for ${replica.state} and reloaded secrets (upgrade its agent)"
+        return "support for port ranges, ${replica.state} and reloaded secrets (upgrade its agent)"
     if key == driver_label(EDGE):
         return "support for the edge (upgrade its agent; with --containers-only, add --allow edge)"
     if key.startswith(prefix := driver_label(ADDRESS_DRIVER_PREFIX)):

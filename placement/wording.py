@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from rmctl.placement.amounts import RESOURCES, Amounts
+from rmctl.resources.ports import is_range
 from rmctl.resources.quantities import format_milli
 
 MAX_LISTED_REASONS = 5
@@ -94,7 +95,7 @@ def outside_tiers(tier: str) -> str:
 
 
 def port_in_use(port: str) -> str:
-    return f"has port {port} in use"
+    return f"has a port of {port} in use" if is_range(port) else f"has port {port} in use"
 
 
 def used_exclusively(owner: str) -> str:

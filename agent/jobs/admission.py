@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from rmctl.agent.errors import NO_CAPACITY, PORT_TAKEN, JobRejected
 from rmctl.agent.start_request import StartRequest
+from rmctl.resources.ports import find_overlap, single_ports
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.effect import NO_RUNTIME
 
@@ -45,8 +46,8 @@ def admit(
             raise JobRejected(NO_CAPACITY, f"{format_milli(total - used)} of {format_milli(requested)} {unit} free")
     claimed = {port: other.job for other in alive for port in other.ports}
     for port in request.ports:
-        if port in claimed:
-            raise JobRejected(PORT_TAKEN, f"{port} is already declared by {claimed[port]}")
+        if held := find_overlap(port, claimed):
+            raise JobRejected(PORT_TAKEN, f"{held} is already declared by {claimed[held]}")
 
 
 def find_taken_port(request: StartRequest, node_address: str) -> str | None:
@@ -54,8 +55,9 @@ def find_taken_port(request: StartRequest, node_address: str) -> str | None:
 
     The engine binds a container's ports, and may have privileges that the agent lacks.
     """
-    for port in request.ports:
-        address = request.container.address_of(port, node_address)
+    addresses = {declared: request.container.address_of(declared, node_address) for declared in request.ports}
+    ports = {port: address for declared, address in addresses.items() for port in single_ports(declared)}
+    for port, address in ports.items():
         try:
             _bind(port, address)
         except OSError as error:

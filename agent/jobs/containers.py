@@ -20,6 +20,7 @@ from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
 from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.container_options import HOST_GATEWAY, SIGNALS, mount_point
 from rmctl.resources.records.copies import SHARED, legacy_name
 from rmctl.resources.records.images import JOB_DIRECTORY, split_mode
@@ -120,12 +121,7 @@ def settings_of(
         *map(_relabelled, binds),
         *(_bind(request, path, source) for path, source in container.volumes.items()),
     ]
-    bindings: dict[str, list[Document]] = {}
-    for port in request.ports:
-        binding = _binding(port, container.address_of(port, address))
-        floats = container.floating_ip and binding["HostIp"] and port not in container.loopback_ports
-        floating = [_binding(port, container.floating_ip)] if floats else []
-        bindings.setdefault(_container_port(request, port), []).extend([binding, *floating])
+    bindings = _port_bindings(request, address)
     memory_bytes = request.memory_mib * MIB
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
@@ -237,16 +233,25 @@ def _bind(request: StartRequest, path: str, source: str) -> str:
     return f"{name if name.startswith('/') else volume_name(request, name)}:{path}{mode}"
 
 
-def _container_port(request: StartRequest, port: str) -> str:
-    """Return the container port for a host port, such as `80/tcp` for `8101/tcp` if the job maps it."""
-    number, _, protocol = port.partition("/")
-    return f"{request.container.inner_ports.get(port, number)}/{protocol}"
+def _port_bindings(request: StartRequest, address: str) -> dict[str, list[Document]]:
+    """Return the bindings of each container port. The engines' API has no ranges, so a range is bound port by port."""
+    container = request.container
+    bindings: dict[str, list[Document]] = {}
+    for port in request.ports:
+        hosts = [_host_ip(container.address_of(port, address))]
+        if container.floating_ip and hosts[0] and port not in container.loopback_ports:
+            hosts.append(_host_ip(container.floating_ip))
+        numbers, protocol = port_numbers(port), port.partition("/")[2]
+        for inner, number in enumerate(numbers, container.inner_ports.get(port, numbers[0])):
+            bindings.setdefault(f"{inner}/{protocol}", []).extend(
+                {"HostIp": host, "HostPort": str(number)} for host in hosts
+            )
+    return bindings
 
 
-def _binding(port: str, address: str) -> Document:
-    """Return a port binding. Engines bind only to IP addresses, so a host name maps to all interfaces."""
+def _host_ip(address: str) -> str:
+    """Engines bind only to IP addresses, so a host name maps to all interfaces."""
     try:
-        host = str(ipaddress.ip_address(address))
+        return str(ipaddress.ip_address(address))
     except ValueError:
-        host = ""
-    return {"HostIp": host, "HostPort": port.partition("/")[0]}
+        return ""

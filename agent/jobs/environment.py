@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
+from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.gpu_variables import GPU_UUID, GPU_VARIABLES
 from rmctl.resources.records.task_report import Task
 from rmctl.resources.substitution import (
@@ -162,7 +163,7 @@ def build(
         MEMBER: request.env.get(MEMBER, "1"),
     }
     if request.ports:
-        provided["RM_PORT"] = request.ports[0].partition("/")[0]
+        provided["RM_PORT"] = str(port_numbers(request.ports[0])[0])
     if socket:
         provided["RM_JOB_SOCKET"] = socket
     if request.devices:

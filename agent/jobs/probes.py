@@ -27,6 +27,7 @@ from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
 from rmctl.agent.start_request import LOOPBACK, Probe
 from rmctl.agent.tasks import wait_in_thread
+from rmctl.resources.ports import find_overlap
 
 PROBE_ID = "RM_PROBE"
 """The environment variable that identifies the processes of an exec probe."""
@@ -110,9 +111,9 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
 
 def _host_for(port: int, host: str, target: ProbeTarget) -> str:
     """Return the address at which the job's port is reachable, which defaults to `host`. Raises NoRoute and OSError."""
-    if f"{port}/tcp" in target.loopback_ports:
+    if find_overlap(f"{port}/tcp", target.loopback_ports):
         return LOOPBACK
-    if target.private_address is None or f"{port}/tcp" in target.host_ports:
+    if target.private_address is None or find_overlap(f"{port}/tcp", target.host_ports):
         return host
     if not is_routed(target.private_address):  # the default route would send the probe to another machine
         raise NoRoute
@@ -136,7 +137,7 @@ async def _tcp(port: int, target: ProbeTarget, timeout_seconds: float) -> ProbeR
 def _http(url: str, shown_url: str, target: ProbeTarget, timeout_seconds: float) -> ProbeResult:
     """Request `url`. Messages quote `shown_url`, which contains no secrets."""
     if url.startswith("/"):
-        host = LOOPBACK if f"{target.port}/tcp" in target.loopback_ports else target.address
+        host = LOOPBACK if find_overlap(f"{target.port}/tcp", target.loopback_ports) else target.address
         origin = f"http://{url_host(host)}:{target.port}"
         url, shown_url = origin + url, origin + shown_url
     try:

@@ -59,6 +59,7 @@ from rmctl.agent.start_request import (
     job_of,
 )
 from rmctl.agent.tasks import TaskFailed, supervised
+from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copies import COPY_UNAVAILABLE
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, NO_RUNTIME, PULL_REFUSED, STOPPED_FIRST, UNSUPPORTED
@@ -661,7 +662,7 @@ class Supervisor:
     def _new_instance(
         self, request: StartRequest, directory: InstanceDirectory, facts: Instance, context: LaunchContext
     ) -> JobInstance:
-        tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
+        tcp = next((port_numbers(port)[0] for port in request.ports if port.endswith("/tcp")), 0)
         job_directory = self._job_directory(request)
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)

@@ -41,6 +41,7 @@ from rmctl.resources.labels import (
 )
 from rmctl.resources.model import updated
 from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.ports import find_overlap
 from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
 
@@ -551,9 +552,10 @@ def problems(
                 port: name for name in reversed(earlier) if name in together[job] for port in ports.get(name, ())
             }
             for port in ports.get(job, ()):
-                if port in holders:
+                if held := find_overlap(port, holders):
                     path = f"spec.jobs[{index}].requirements.requiredHostPorts"
-                    yield FieldError(path, f'{port} is already used by co-located job "{holders[port]}"')
+                    subject = port if held == port else f"{port} overlaps {held}, which"
+                    yield FieldError(path, f'{subject} is already used by co-located job "{holders[held]}"')
             earlier.append(job)
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job_entry import PORT, JobEntry, host_port, port_of_member
+from rmctl.resources.kinds.job_entry import JobEntry, host_port, port_of_member
+from rmctl.resources.ports import port_numbers
 from rmctl.resources.substitution import OWN_PORT, with_values
 
 PORTS = "requiredHostPorts"
@@ -55,6 +56,4 @@ def probe_problem(entry: JobEntry, merged: Document) -> tuple[str, str] | None:
 
 
 def _number(port: str) -> int:
-    match = PORT.fullmatch(host_port(port))
-    assert match is not None
-    return int(match[1])
+    return port_numbers(host_port(port))[0]

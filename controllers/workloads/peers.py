@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption import Proceed, Wait, is_serving
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_references, reference_of
+from rmctl.resources.kinds.job_references import LISTS, changed_peers, first_port, job_references, reference_of
 
 
 def is_listed_as_ready(job: Job) -> bool:
@@ -54,11 +54,11 @@ def restarts_for_peers(spec: JobSpec, current: Collection[JobSpec], desired: Col
     return not spec.is_cron and bool(_restarting(spec, changed))
 
 
-def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, list[str]]:
+def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, int | None]:
     """Return the first host port, if any, of each job in this replica that the reference matches."""
     reference = reference_of(key)
     return {
-        job.job_name: [port.partition("/")[0] for port in job.requirements.reachable_ports()[:1]]
+        job.job_name: first_port(job.requirements.reachable_ports())
         for job in jobs
         if job.role == role
         and reference.bundle in ("", job.bundle)

@@ -10,6 +10,7 @@ from rmctl.placement.provisioning import machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.reservations import reserved_shares
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.ports import find_overlap, is_range
 
 
 def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
@@ -30,11 +31,11 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
     """Return a hint if the job's own replicas hold a port that it needs, or ""."""
     for port in request.ports:
         nodes = {name for owner in request.members for name in fleet.nodes_of(owner)}
-        taken = [node for node in map(fleet.node, sorted(nodes)) if node is not None and port in node.taken_ports]
+        taken = [node for node in map(fleet.node, nodes) if node is not None and find_overlap(port, node.taken_ports)]
         if taken:
             node_count = "1 node" if len(taken) == 1 else f"{len(taken)} nodes"
-            number = port.partition("/")[0]
-            return f"; {port} is in use on {node_count} by other replicas of this job: use {number}+ instead"
+            remedy = "each needs its own node" if is_range(port) else f"use {port.partition('/')[0]}+ instead"
+            return f"; {port} is in use on {node_count} by other replicas of this job: {remedy}"
     return ""
 
 

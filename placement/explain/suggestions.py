@@ -40,6 +40,7 @@ from rmctl.placement.wording import amount
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
+from rmctl.resources.ports import find_conflict
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import ANYTHING, Selector
 
@@ -237,7 +238,7 @@ def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
         if claim.reservation is not None and not claim.inside:
             yield diagnosis.trial(*_delete_reservation(claim, request), fleet=fleet)
             continue
-        port = next((port for port in diagnosis.request.asked_ports if port in claim.ports), None)
+        port = find_conflict(claim.ports, diagnosis.request.asked_ports)
         reason = f" (it holds {port})" if port else ""
         yield diagnosis.trial(
             f"{visible_owner_name(request, claim.owner)} was removed from {node.name}{reason}", fleet=fleet

@@ -23,6 +23,7 @@ from rmctl.placement.plugins.interface import PluginRun
 from rmctl.placement.reason_codes import PLUGIN, coded
 from rmctl.placement.request import Request, visible_owner_name
 from rmctl.placement.wording import port_in_use, rejected_by, used_exclusively
+from rmctl.resources.ports import find_conflict
 
 if TYPE_CHECKING:
     from rmctl.placement.index.bookings import Calendar
@@ -152,7 +153,7 @@ class BucketIndex:
         )
 
     def _port_rejection(self, node: NodeView) -> str:
-        port = next((port for port in self.ports if port in node.taken_ports), None)
+        port = find_conflict(self.ports, node.taken_ports) if self.ports else None
         return "" if port is None else coded(port_in_use(port), "ports")
 
 
@@ -346,25 +347,23 @@ class ExclusionCheck:
     """Checks whether a node must be skipped even though its bucket fits the request.
 
     A node is skipped if it is listed in `skip`, if a requested port is in use on it, or if a plugin filter rejects it.
-    `holding` maps each port to the nodes where it is in use, and `filters` runs the plugin filters.
+    `taken` has the nodes where each requested port is in use, and `filters` runs the plugin filters.
     """
 
-    __slots__ = ("blocked", "excludes", "filters", "members", "ports", "request", "skip", "taken")
+    __slots__ = ("blocked", "excludes", "filters", "members", "request", "skip", "taken")
 
     def __init__(
         self,
         request: Request,
         skip: frozenset[str],
-        ports: Iterable[str],
-        holding: Mapping[str, AbstractSet[str]],
+        taken: Iterable[AbstractSet[str]],
         members: Mapping[str, NodeView],
         filters: PluginRun | None,
     ) -> None:
         self.request = request
         self.filters = filters
         self.skip = skip
-        self.ports = frozenset(ports)
-        self.taken = [holding[port] for port in self.ports if port in holding]
+        self.taken = [names for names in taken if names]
         self.members = members
         self.blocked = 0
         """The number of nodes that had capacity but were skipped."""
@@ -396,11 +395,11 @@ class ExclusionCheck:
         return set().union(*self.taken)
 
     def port_reason(self, name: str) -> str | None:
-        in_use = self.members[name].taken_ports
-        if self.ports.isdisjoint(in_use):
+        port = find_conflict(self.request.asked_ports, self.members[name].taken_ports) if self.taken else None
+        if port is None:
             return None
         self.blocked += 1
-        return coded(port_in_use(next(port for port in self.request.asked_ports if port in in_use)), "ports")
+        return coded(port_in_use(port), "ports")
 
     def plugin_reason(self, name: str) -> str | None:
         rejection = None if self.filters is None else self.filters.rejection(self.request, self.members[name])

@@ -17,6 +17,7 @@ from rmctl.placement.index.buckets import BucketIndex
 from rmctl.placement.index.classes import NodeClass, Occupancy
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request
+from rmctl.resources.ports import is_range, overlaps
 
 MAX_BUCKET_INDEXES = 16
 MAX_CLASSES = 1024
@@ -40,7 +41,8 @@ class PoolIndex:
         self.ending: set[str] = {name for name, node in members.items() if node.ending}
         """Nodes with estimated ends. They are checked individually only for requests that start later."""
         self.nodes_by_port: dict[str, set[str]] = {}
-        """Maps each port to the nodes where it is in use."""
+        """Maps each port or range to the nodes where it is in use."""
+        self._ranges: set[str] = set()
         self._ports: dict[str, frozenset[str]] = {}
         for name, node in members.items():
             self._set_ports(name, node.taken_ports)
@@ -99,6 +101,12 @@ class PoolIndex:
         self._bucket_indexes[key] = bucket_index
         return bucket_index
 
+    def nodes_using(self, port: str) -> set[str]:
+        """Return the nodes that have a claim overlapping this port or range. The caller must not modify the set."""
+        candidates = self.nodes_by_port if is_range(port) else (port, *self._ranges)
+        sets = [self.nodes_by_port[held] for held in candidates if held in self.nodes_by_port and overlaps(port, held)]
+        return sets[0] if len(sets) == 1 else set().union(*sets)
+
     def record_port_skips(self, ports: tuple[str, ...], times: int) -> None:
         """Record how many nodes had capacity but were skipped because one of these ports was in use."""
         self._port_skips[ports] += times
@@ -122,8 +130,11 @@ class PoolIndex:
             self.nodes_by_port[port].discard(name)
             if not self.nodes_by_port[port]:
                 del self.nodes_by_port[port]
+                self._ranges.discard(port)
         for port in ports - before:
             self.nodes_by_port.setdefault(port, set()).add(name)
+            if is_range(port):
+                self._ranges.add(port)
         if ports:
             self._ports[name] = ports
         else:

@@ -124,4 +124,4 @@ def _exclusion(
     skip = special.union(request.excluded, avoided)
     if not (skip or ports or context.plugins is not None):
         return None
-    return ExclusionCheck(request, skip, ports, index.nodes_by_port, index.members, context.plugins)
+    return ExclusionCheck(request, skip, map(index.nodes_using, ports), index.members, context.plugins)

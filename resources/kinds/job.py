@@ -19,6 +19,7 @@ from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of
+from rmctl.resources.ports import is_range
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.resource import Resource, Spec, Status
@@ -175,8 +176,9 @@ class JobSpec(Work, Spec):
 
     @property
     def needs_traffic_agent(self) -> bool:
-        """Whether the job's files change in a way that only agents with the `traffic` driver implement."""
-        return any(file.replica or file.reload for file in self.files.values())
+        """Whether the job has a port range, or files whose changes need an agent with the `traffic` driver."""
+        has_range = any(map(is_range, self.requirements.required_host_ports))
+        return has_range or any(file.replica or file.reload for file in self.files.values())
 
     @property
     def rank(self) -> int:

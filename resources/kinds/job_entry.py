@@ -31,13 +31,17 @@ from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.kinds.route import MAX_HOSTS, RouteEntry
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
+from rmctl.resources.ports import MAX_RANGE_PORTS, find_overlap, format_numbers, is_range, port_numbers
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import mount_point
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY, split_mode
 from rmctl.resources.records.permissions import required_permissions
 from rmctl.resources.substitution import referenced_variables
 
-PORT = re.compile(r"(?:127\.0\.0\.1:)?([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
+NUMBERS = r"[0-9]{1,5}(?:-[0-9]{1,5})?"
+PORT = re.compile(rf"(?:127\.0\.0\.1:)?({NUMBERS})(\+?)(?::({NUMBERS}))?/(tcp|udp|sctp)", re.ASCII)
+PORT_FORMS = "PORT/tcp, PORT/udp or PORT/sctp, with PORT"
+RANGE_FORMS = "a range such as 10000-10099/udp or 10000-10099:20000-20099/udp, with ports"
 LOOPBACK = "127.0.0.1:"
 """The prefix of a port that is published only on the node's loopback address."""
 DEFAULT_PROBE_TIMEOUT_SECONDS = 5
@@ -76,11 +80,27 @@ def _capability(value: str) -> str:
 
 def _port(value: str) -> str:
     match = PORT.fullmatch(value)
-    if match is None or not all(1 <= int(number) <= 65535 for number in (match[1], match[3]) if number):
-        problem = f'"{value}" must be PORT/tcp, PORT/udp or PORT/sctp, with PORT from 1 to 65535'
-        raise ValueError(f"{problem}{_port_hint(value)}")
-    inner = f":{int(match[3])}" if match[3] and (match[2] or int(match[3]) != int(match[1])) else ""
-    return f"{_address_prefix(value)}{int(match[1])}{match[2]}{inner}/{match[4]}"
+    if match is None or not all(1 <= int(number) <= 65535 for number in re.findall("[0-9]+", value[match.start(1) :])):
+        forms = RANGE_FORMS if is_range(value) else PORT_FORMS
+        raise ValueError(f'"{value}" must be {forms} from 1 to 65535{_port_hint(value)}')
+    host, container = port_numbers(match[1]), port_numbers(match[3] or match[1])
+    if problem := _range_problem(host, container, has_plus=bool(match[2])):
+        raise ValueError(f'"{value}" {problem}')
+    inner = f":{format_numbers(container)}" if match[3] and (match[2] or container != host) else ""
+    return f"{_address_prefix(value)}{format_numbers(host)}{match[2]}{inner}/{match[4]}"
+
+
+def _range_problem(host: range, container: range, *, has_plus: bool) -> str | None:
+    for numbers in (host, container):
+        if not numbers:
+            return f"must have the lower port first, as in {numbers.stop - 1}-{numbers.start}"
+    if len(host) > MAX_RANGE_PORTS:
+        return f"has {len(host)} ports, but a range can have at most {MAX_RANGE_PORTS}"
+    if len(host) != len(container):
+        return f"must map to as many container ports as it has host ports ({len(host)})"
+    if has_plus and len(host) > 1:
+        return "cannot combine a range with +; remove the +, and each member runs on a different node"
+    return None
 
 
 def _address_prefix(port: str) -> str:
@@ -124,12 +144,15 @@ def member_name(entry: str, member: int) -> str:
 
 
 def container_port(port: str) -> int:
-    """Return the port that the job listens on: 80 for `8101:80/tcp`, and 8101 for `8101/tcp`."""
-    return int(port.partition("/")[0].rpartition(":")[2])
+    """Return the first port that the job listens on: 80 for `8101:80/tcp`, and 8101 for `8101-8109/tcp`."""
+    return port_numbers(port.rpartition(":")[2])[0]
 
 
 def _distinct_ports(value: tuple[str, ...]) -> tuple[str, ...]:
-    _distinct(tuple(map(host_port, value)))
+    ports = _distinct(tuple(map(host_port, value)))
+    for port in filter(is_range, ports):
+        if other := find_overlap(port, [other for other in ports if other != port]):
+            raise ValueError(f'"{port}" overlaps "{other}"')
     return value
 
 
@@ -422,7 +445,8 @@ class PartialRequirements(Frozen):
     required_host_ports: Ports | None = None
     """Node ports to reserve exclusively, as `PORT/tcp`, `PORT/udp` or `PORT/sctp`. `8180:80/tcp` forwards node port
     8180 to container port 80, and `127.0.0.1:8180:80/tcp` does so only for clients on the node. `8101+/tcp` gives the
-    jobs of an entry with `count` the ports 8101, 8102 and so on."""
+    jobs of an entry with `count` the ports 8101, 8102 and so on. `10000-10099/udp` reserves a range of up to 16,384
+    ports, and `10000-10099:20000-20099/udp` forwards it to a range of the same length."""
     required_gpu_capacity: GpuPart | None = None
     """The share of one GPU to reserve; 1 is the whole device."""
     required_gpu_model: Annotated[Text, Field(min_length=1)] | None = None

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from rmctl.resources.model import Frozen, Int, Text
 from rmctl.resources.names import label_problem
+from rmctl.resources.ports import port_numbers
 from rmctl.resources.substitution import reference_names
 
 PREFIX = "job."
@@ -85,8 +86,8 @@ def reference_of(key: str) -> JobReference:
 
 
 def first_port(host_ports: Sequence[str]) -> int | None:
-    """Return the port number that references to a job resolve to: 8101 for `8101/tcp`."""
-    return int(host_ports[0].partition("/")[0]) if host_ports else None
+    """Return the port number that references to a job resolve to: 8101 for `8101/tcp` or `8101-8109/tcp`."""
+    return port_numbers(host_ports[0])[0] if host_ports else None
 
 
 def is_ready_list(key: str) -> bool:

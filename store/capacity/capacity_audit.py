@@ -11,6 +11,7 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import display_ref
+from rmctl.resources.ports import find_overlap
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import device_bookings, ledger, windows
@@ -52,6 +53,7 @@ def audit(tx: Tx, strays: Iterable[Instance] = ()) -> tuple[Finding, ...]:
     findings = [
         *_check_totals(tx),
         *_check_overcommitment(tx),
+        *_check_ports(tx),
         *_check_instances(tx, strays),
         *_check_idle(tx),
         *_check_disconnected(tx),
@@ -139,6 +141,18 @@ def _sum_pools(tx: Tx) -> dict[tuple[str, str], tuple[int, int]]:
         for resource, amount in ledger.scalars(allocation):
             allocated[allocation.pool, resource] += amount
     return {key: (capacity[key], allocated[key]) for key in capacity.keys() | allocated.keys()}
+
+
+def _check_ports(tx: Tx) -> Iterator[Finding]:
+    """Report allocations on one node whose ports overlap."""
+    by_node: dict[str, dict[str, str]] = {}
+    for allocation in ledger.list_allocations(tx):
+        for port in allocation.ports:
+            holders = by_node.setdefault(allocation.node, {})
+            if held := find_overlap(port, holders):
+                message = f"port {port} of {allocation.id} overlaps {held} of {holders[held]}"
+                yield Finding("over", allocation.node, message)
+            holders[port] = allocation.id
 
 
 def _check_overcommitment(tx: Tx) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ from sqlalchemy import Integer, Row, bindparam, case, delete, func, insert, or_,
 from sqlalchemy.dialects.sqlite import insert as upsert
 
 from rmctl.resources.names import Ref
+from rmctl.resources.ports import find_overlap
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE, Allocation
 from rmctl.store.capacity import device_bookings, placement_log, windows
 from rmctl.store.capacity.allocation_rows import allocation_of, allocation_values
@@ -52,6 +53,7 @@ _release_amount = prepared(
 )
 _scalars = prepared(select(node_scalars).where(node_scalars.c.node == bindparam("n")).order_by(node_scalars.c.resource))
 _port = prepared(upsert(port_claims).on_conflict_do_nothing())
+_ports_on = prepared(select(port_claims.c.port).where(port_claims.c.node == bindparam("n")))
 _free_ports = prepared(delete(port_claims).where(port_claims.c.allocation == bindparam("i")))
 _put_scalar = upsert(node_scalars)
 _set_scalar = prepared(
@@ -179,15 +181,23 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
     for resource, amount in scalars(allocation):
         if amount:
             _take_amount(tx, allocation.node, resource, amount, required[resource])
-    for port in allocation.ports:
-        if tx.write(_port, {"node": allocation.node, "port": port, "allocation": allocation.id}).rowcount == 0:
-            raise InsufficientCapacity(allocation.node, f"port {port} on {allocation.node} is already in use")
+    if allocation.ports:
+        _claim_ports(tx, allocation)
     values = {**allocation_values(allocation), "created_at": tx.now}
     ALLOCATIONS.put(tx, _insert, values, allocation, {"timed": allocation.timed})
     _update_rollup(tx, allocation.pool, {r: (0, a) for r, a in scalars(allocation) if a})
     tx.notify(Reserved(allocation, placement_log.log_allocation(tx, allocation)))
     for changed in windows.extend(tx, allocation):
         tx.notify(Reserved(changed, placement_log.log_allocation(tx, changed)))
+
+
+def _claim_ports(tx: Tx, allocation: Allocation) -> None:
+    """Store one row per port or range. Write transactions are serialized, so no claim can slip past the check."""
+    claimed = {row.port for row in tx.execute(_ports_on, {"n": allocation.node})}
+    for port in allocation.ports:
+        row = {"node": allocation.node, "port": port, "allocation": allocation.id}
+        if (held := find_overlap(port, claimed)) or tx.write(_port, row).rowcount == 0:
+            raise InsufficientCapacity(allocation.node, f"port {held or port} on {allocation.node} is already in use")
 
 
 def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -> None:

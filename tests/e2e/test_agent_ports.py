@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.agent.jobs.admission import find_taken_port
+from rmctl.agent.errors import JobRejected
+from rmctl.agent.jobs.admission import NodeResources, admit, find_taken_port
 from rmctl.agent.start_request import Container, StartRequest
 
 KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
@@ -57,5 +58,22 @@ def test_a_port_that_the_agent_may_not_bind_is_left_to_the_container_engine(monk
         raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(socket.socket, "bind", deny)
-    assert find_taken_port(with_ports("80/tcp"), "127.0.0.31") == "80/tcp at 127.0.0.31: Permission denied"
+    assert find_taken_port(with_ports("80/tcp"), "127.0.0.31") == (
+        "80/tcp at 127.0.0.31: Permission denied; lower the sysctl net.ipv4.ip_unprivileged_port_start"
+    )
     assert find_taken_port(with_ports("80/tcp", image="nginx"), "127.0.0.31") is None
+
+
+def test_every_port_of_a_range_is_checked():
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
+        holder.bind(("127.0.0.31", 0))
+        number = holder.getsockname()[1]
+        taken = find_taken_port(with_ports(f"{number - 1}-{number}/udp"), "127.0.0.31")
+    assert taken == f"{number}/udp at 127.0.0.31: Address already in use"
+
+
+def test_a_range_that_overlaps_a_running_job_is_rejected():
+    node, alive = NodeResources(1000, 1, 1), [with_ports("10-19/udp")]
+    admit(with_ports("20-29/udp", "15/tcp"), node, alive)
+    with pytest.raises(JobRejected, match=r"10-19/udp is already declared by a\.primary\.b"):
+        admit(with_ports("19-29/udp"), node, alive)

@@ -187,10 +187,10 @@ def rejection_reason(world, request, node, scope=ALL):  # noqa: C901  mirrors th
             thing = "core" if (name, short) == ("cores", 1) else name
             return f"has {short:g} {thing} free, {float(Fraction(needed[at], unit)):g} needed"
     here = overlapping_claims(world, request, node, scope)
-    taken = [port for claim in here for port in claim.ports]
+    taken = {single for claim in here for port in claim.ports for single in every_port(port)}
     for port in [*request.ports, *request.group_ports]:
-        if port in taken:
-            return f"has port {port} in use"
+        if taken & every_port(port):
+            return f"has a port of {port} in use" if "-" in port else f"has port {port} in use"
     devices = devices_of(world, request, node, tier_of(world, node), scope)
     if isinstance(devices, str):
         return devices
@@ -291,3 +291,9 @@ def machine_of(world, request, nodes, tier, compliant):
             None if compliant and violations else ("machine", tier.name, shape.instance_type, tuple(zones), violations)
         )
     return None
+
+
+def every_port(port: str) -> set[tuple[int, str]]:
+    numbers, protocol = port.split("/")
+    ends = [int(number) for number in numbers.split("-")]
+    return {(number, protocol) for number in range(ends[0], ends[-1] + 1)}

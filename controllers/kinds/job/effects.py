@@ -9,7 +9,7 @@ from rmctl.controllers.providers.agent_commands import StartRequest, pull_reques
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
-from rmctl.resources.kinds.job_references import Place, reference_values
+from rmctl.resources.kinds.job_references import Place, first_port, reference_values
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.substitution import (
     EACH_ADDRESS,
@@ -108,7 +108,7 @@ def filled_values(spec: JobSpec) -> Document:
     if not any(file.fill for file in spec.files.values()):
         return {}
     ports = spec.requirements.host_ports
-    values = _addresses(spec) | ({OWN_PORT: ports[0].partition("/")[0]} if ports else {})
+    values = _addresses(spec) | ({OWN_PORT: str(first_port(ports))} if ports else {})
     entries = {file.each for file in spec.files.values() if file.each is not None and not file.ready}
     each = {
         entry: [_endpoint_values(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)

@@ -175,6 +175,18 @@ def test_a_loopback_port_is_reserved_on_the_node_but_published_only_on_127_0_0_1
     }
 
 
+def test_every_port_of_a_range_is_published() -> None:
+    entry = a_job_entry(image="nginx", **with_ports("127.0.0.1:10-11:20-21/udp", "30-31/tcp"))
+    (job,) = expand("site", parse(BundleSpec, a_bundle(entry)), {})
+    request = from_document(from_wire(start_of(job.spec)).to_document())
+    assert settings_of(request, {}, [], "10.0.0.17")["HostConfig"]["PortBindings"] == {
+        "20/udp": [{"HostIp": "127.0.0.1", "HostPort": "10"}],
+        "21/udp": [{"HostIp": "127.0.0.1", "HostPort": "11"}],
+        "30/tcp": [{"HostIp": "10.0.0.17", "HostPort": "30"}],
+        "31/tcp": [{"HostIp": "10.0.0.17", "HostPort": "31"}],
+    }
+
+
 def with_ports(*ports: str) -> dict[str, Any]:
     return {"requirements": {"requiredCapacity": 1, "requiredHostPorts": list(ports)}}
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from sqlalchemy import delete, select
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store.capacity import ledger
+from rmctl.store.capacity import capacity_audit, ledger
+from rmctl.store.db.tables import port_claims
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.ledger_totals import node_capacity, sum_claims
@@ -84,3 +86,26 @@ def test_the_rollup_is_the_sum_of_live_claims(store: Store) -> None:
         claimed = {resource: amount for resource, (_, amount) in ledger.rollup(tx, "p").items()}
         assert claimed == sum_claims(tx, "p") == {"vcpu": 300, "cores": 0, "memory": 10}
         assert ledger.rollup(tx, "p")["vcpu"][0] == 4000
+
+
+@pytest.mark.parametrize(
+    ("held", "asked"), [("10-19/udp", "19/udp"), ("10/udp", "10-19/udp"), ("10-19/udp", "19-29/udp")]
+)
+def test_a_range_is_one_claim_that_excludes_every_overlap(store: Store, held: str, asked: str) -> None:
+    reserve(store, an_allocation("a", ports=(held,)))
+    with pytest.raises(InsufficientCapacity, match=f"port {held} on n is already in use"):
+        reserve(store, an_allocation("b", ports=(asked,)))
+    reserve(store, an_allocation("c", ports=("10-19/tcp", "1-9/udp")))
+    store.write(lambda tx: ledger.release(tx, "a"))
+    reserve(store, an_allocation("b", ports=(asked,)))
+    with store.read() as tx:
+        assert len(tx.execute(select(port_claims)).all()) == 3
+
+
+def test_the_audit_reports_overlapping_ports(store: Store) -> None:
+    reserve(store, an_allocation("a", ports=("10-19/udp",)))
+    store.write(lambda tx: tx.write(delete(port_claims)))
+    reserve(store, an_allocation("b", ports=("15/udp", "15/tcp")))
+    with store.read() as tx:
+        over = [finding.message for finding in capacity_audit.audit(tx) if finding.kind == "over"]
+    assert over == ["port 15/udp of b overlaps 10-19/udp of a"]
