@@ -10,9 +10,8 @@ from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
 from rmctl.cli.compose.result import Conversion
-from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, process
+from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, process, routes
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
-from rmctl.cli.compose.translation.keys import check_keys
 from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_variables
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 from rmctl.resources.canonical_json import Document
@@ -43,13 +42,14 @@ JOB_STEPS = (
 )
 BUNDLE_STEPS = (
     networking.translate_ports,
+    routes.translate_routes,
     networking.translate_aliases,
     networking.check_networks,
     mounts.check_nested_volumes,
 )
 FIELD_ORDER = (
     *("jobName", "image", "count", "after", "command", "workingDir", "env", "secretEnv", "files", "container"),
-    *("readiness", "restartOn", "stopGraceSeconds", "requirements"),
+    *("readiness", "restartOn", "stopGraceSeconds", "routes", "requirements"),
 )
 NAMED_VALUES = ("environment", "extra_hosts", "sysctls")
 """The service keys whose list syntax lets a variable supply a name that is stored in the bundle."""
@@ -60,7 +60,7 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
     """Convert a project, and validate the bundle. Every problem is a finding; they are sorted by file and line."""
     name = bundle_name(project.name)
     bundle = BundleDraft(project, files, names.label(f"{name}-compose"))
-    bundle.findings += [*check_keys(bundle.document), *_skipped_services(project)]
+    bundle.findings += [*routes.key_findings(bundle.document), *_skipped_services(project)]
     password_names = list(_passwords_in_names(project))
     bundle.findings += password_names
     # The steps quote names in their findings.
@@ -82,7 +82,7 @@ def convert(project: Project, *, pool: str | None = None, files: LocalFiles = DI
 
 def load_findings(loaded: Loaded) -> list[Finding]:
     """Return the loader's findings. If it failed, add the rejected keys, so that one run reports both."""
-    key_findings = check_keys(Setting(loaded.partial)) if loaded.partial else ()
+    key_findings = routes.key_findings(Setting(loaded.partial)) if loaded.partial else ()
     errors = [finding for finding in key_findings if finding.is_error]
     return sorted([*loaded.findings, *errors], key=lambda finding: finding.location)
 

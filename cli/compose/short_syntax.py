@@ -10,6 +10,7 @@ from dataclasses import replace
 from rmctl.cli.compose.nodes import Mapping, Node, Part, Scalar, Sequence
 from rmctl.cli.compose.scalars import WINDOWS_PATH, Invalid, Scope, expected
 from rmctl.cli.compose.strings import Slicer, joined, literal, rewritten, split
+from rmctl.resources.ports import MAX_RANGE_PORTS, port_numbers
 
 COMMAND_TOKEN = re.compile(
     r"""(?P<space>[ \t\r\n]+)|'(?P<single>[^']*)'|"(?P<double>(?:[^"\\]|\\.)*+)"|(?P<escape>\\.)"""
@@ -98,7 +99,10 @@ def _port_range(text: str, port: Scalar) -> range:
     first, _, last = text.partition("-")
     if not int(first) <= int(last or first) <= 65535:
         raise expected("ports up to 65535, and ranges in ascending order", port)
-    return range(int(first), int(last or first) + 1)
+    numbers = port_numbers(text)
+    if len(numbers) > MAX_RANGE_PORTS:
+        raise Invalid(f"{port.quoted} has {len(numbers)} ports, but a range can have at most {MAX_RANGE_PORTS}")
+    return numbers
 
 
 def ip_address(node: Node, _scope: Scope) -> Node:

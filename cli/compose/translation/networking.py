@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Hashable, Iterator
+from itertools import groupby
 
+from rmctl.cli.compose.nodes import value_of
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Rejected, Setting
 
 LOOPBACK = "127.0.0.1"
 ALL_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104
+NUMBER = re.compile("[0-9]{1,5}")
+MAX_LISTED_PORTS = 32
+"""A range of up to this many ports is listed port by port, which every agent supports."""
 
 
 def translate_network_mode(_bundle: BundleDraft, job: JobDraft) -> None:
@@ -29,30 +35,55 @@ def translate_extra_hosts(bundle: BundleDraft, job: JobDraft) -> None:
 def translate_ports(bundle: BundleDraft) -> None:
     publishers: dict[tuple[str, str], tuple[JobDraft, str]] = {}
     for job in bundle.jobs.values():
-        for port in job.service["ports"].children:
+        if job.service["ports"].children and job.service["network_mode"].text == "host":
+            bundle.warn(job.service["ports"], "ignored: with network_mode: host, the service uses the node's ports")
+            continue
+        for ports in _ranges(job.service["ports"].children):
             with bundle.reporting():
-                if job.service["network_mode"].text == "host":
-                    bundle.warn(
-                        job.service["ports"], "ignored: with network_mode: host, the service uses the node's ports"
-                    )
-                    continue
-                published, protocol = port["published"], port["protocol"].text or "tcp"
-                mapping = f"{_node_side(job, port)}:{port['target'].text}/{protocol}"
-                first, first_mapping = publishers.setdefault((published.text, protocol), (job, mapping))
-                if first is not job or first_mapping != mapping:
-                    raise Rejected(port, f'port {published.quoted} is already published by "{first.service.key}"')
-                job.add("requirements.requiredHostPorts", mapping, port)
+                mappings = []
+                for port in ports:
+                    mapping, key = _mapping(job, port, port), (port["published"].text, _protocol(port))
+                    if key not in publishers:
+                        mappings.append(mapping)
+                    first, first_mapping = publishers.setdefault(key, (job, mapping))
+                    if first is not job or first_mapping != mapping:
+                        number = port["published"].quoted
+                        raise Rejected(port, f'port {number} is already published by "{first.service.key}"')
+                if len(mappings) == len(ports) > MAX_LISTED_PORTS:
+                    mappings = [_mapping(job, ports[0], ports[-1])]
+                for mapping in mappings:
+                    job.add("requirements.requiredHostPorts", mapping, ports[0])
 
 
-def _node_side(job: JobDraft, port: Setting) -> str:
-    published, address = port["published"].text, port["host_ip"].text
+def _ranges(ports: list[Setting]) -> Iterator[list[Setting]]:
+    """Group the consecutive ports into which the loader has split each range."""
+
+    def range_of(item: tuple[int, Setting]) -> Hashable:
+        index, port = item
+        address, protocol, *numbers = (
+            str(value_of(port[key].node)) for key in ("host_ip", "protocol", "published", "target")
+        )
+        offsets = [int(number) - index if NUMBER.fullmatch(number) else (index,) for number in numbers]
+        return port.node.location, address, protocol, *offsets
+
+    return ([port for _, port in group] for _, group in groupby(enumerate(ports), range_of))
+
+
+def _mapping(job: JobDraft, first: Setting, last: Setting) -> str:
+    """Return the entry of `requiredHostPorts` for the ports from `first` to `last`."""
+    published, address = first["published"].text, first["host_ip"].text
     if not published.isdigit() or not published.strip("0"):
-        raise Rejected(port, 'rmctl does not choose host ports; name one, as in "8080:80"')
+        raise Rejected(first, 'rmctl does not choose host ports; name one, as in "8080:80"')
     if address not in (*ALL_ADDRESSES, LOOPBACK):
-        raise Rejected(port, f"cannot publish on {port['host_ip'].quoted}; remove the address, or use {LOOPBACK}")
+        raise Rejected(first, f"cannot publish on {first['host_ip'].quoted}; remove the address, or use {LOOPBACK}")
     if job.entry.get("count", 1) > 1:
-        raise Rejected(port, "several replicas cannot share a host port; publish the port of a proxy service instead")
-    return f"{LOOPBACK}:{published}" if address == LOOPBACK else published
+        raise Rejected(first, "several replicas cannot share a host port; publish the port of a proxy service instead")
+    sides = [first[key].text + ("" if last is first else f"-{last[key].text}") for key in ("published", "target")]
+    return f"{':'.join([LOOPBACK, *sides] if address == LOOPBACK else sides)}/{_protocol(first)}"
+
+
+def _protocol(port: Setting) -> str:
+    return port["protocol"].text or "tcp"
 
 
 def translate_aliases(bundle: BundleDraft) -> None:

@@ -277,7 +277,7 @@ BOMBS = {
         APP + "--- .env\nA0=aaaa\n" + repeated("ATHIS=$ALAST$ALAST\n", 50),
         TOO_LARGE.format("16000000 characters"),
     ),
-    "port ranges": (APP + "    ports: [1-65535]\n", TOO_LARGE.format("500000 values")),
+    "port ranges": (APP + "    ports: [1-16000, 16001-32000]\n", TOO_LARGE.format("500000 values")),
     "recursive alias": ("a: &a [*a]\n", 'anchor "a" contains itself'),
     "nesting": ("- " * 100_000, "nested more than 64 levels deep"),
     "nesting by aliases": ("a0: &a0 a\n" + repeated("aTHIS: &aTHIS [*aLAST]\n", 99), "nested more than 64 levels deep"),

@@ -1,0 +1,136 @@
+"""Translates the label `rmctl.host` and Traefik's routers to routes, and publishes the ports that they lead to."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from itertools import chain
+
+from rmctl.cli.compose.findings import Finding
+from rmctl.cli.compose.translation import traefik
+from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.keys import LABELS, check_keys
+from rmctl.cli.compose.translation.setting import Rejected, Setting
+from rmctl.cli.compose.translation.traefik import Router
+from rmctl.resources.kinds.job_entry import LOOPBACK, MAX_JOBS_PER_BUNDLE, container_port, host_port
+from rmctl.resources.kinds.route import check_host
+from rmctl.resources.ports import MAX_PORT, port_numbers
+
+HOST_LABEL, PORT_LABEL = "rmctl.host", "rmctl.port"
+DERIVED_PORTS = range(20_000, 29_000)
+"""Below the ports of gangs and the kernel's ephemeral ports. A change would restart existing jobs."""
+
+
+def key_findings(document: Setting) -> list[Finding]:
+    """Check the keys, except for those of Traefik's network, which `translate_routes` ignores."""
+    proxies = {network.path for network in traefik.proxy_networks(document)}
+    return [finding for finding in check_keys(document) if finding.path[:2] not in proxies]
+
+
+def translate_routes(bundle: BundleDraft) -> None:
+    """Traefik's labels count only with an external network. Otherwise the file may well run its own Traefik."""
+    proxies = traefik.proxy_networks(bundle.document)
+    for network in proxies:
+        bundle.warn(network["external"], "ignored: the edge replaces Traefik, and serves its hosts over HTTPS")
+    backends: dict[str, tuple[str, int]] = {}
+    for job in sorted(bundle.jobs.values(), key=lambda job: job.name):  # reordering the file must not change a port
+        if proxies and traefik.IMAGE.fullmatch(job.entry.get("image", "")):
+            bundle.warn(job.service, "the edge replaces Traefik, and needs ports 80 and 443; remove this service")
+        for router in _routers(bundle, job, has_traefik=bool(proxies)):
+            with bundle.reporting():
+                target = _target_port(job, router)
+                for host in _hosts(router):
+                    service, port = backends.setdefault(host, (job.service.key, target))
+                    if (service, port) != (job.service.key, target):
+                        problem = f'"{host}" already leads to port {port} of "{service}"; use another host'
+                        raise Rejected(router.rule, problem)
+                    job.add("routes", {"host": host, "port": _publish(bundle, job, target, router.rule)}, router.rule)
+
+
+def _routers(bundle: BundleDraft, job: JobDraft, *, has_traefik: bool) -> Iterator[Router]:
+    labels = traefik.labels_of(job.service)
+    converted = {name for name in labels if has_traefik and traefik.CONVERTED.fullmatch(name)}
+    with bundle.reporting():
+        if (hosts := labels.get(HOST_LABEL)) is not None and hosts.text:
+            converted |= {HOST_LABEL, PORT_LABEL}
+            yield Router(hosts, hosts.text.split(","), labels.get(PORT_LABEL, job.service["labels"][PORT_LABEL]))
+    for name in traefik.router_names(labels) if has_traefik else ():
+        with bundle.reporting():
+            yield traefik.read_router(job.service, labels, name)
+    if converted:  # replace the warning about all labels with one per label that is still ignored
+        service = job.service
+        paths = (service["labels"].path, service["label_file"].path, service["deploy"]["labels"].path)
+        bundle.findings[:] = [finding for finding in bundle.findings if finding.path not in paths]
+        for label in (label for name, label in labels.items() if name not in converted):
+            bundle.warn(label, f"ignored: {LABELS.reason}")
+
+
+def _hosts(router: Router) -> list[str]:
+    try:
+        return [check_host(host.strip()) for host in router.hosts]
+    except ValueError as problem:
+        raise Rejected(router.rule, str(problem)) from None
+
+
+def _target_port(job: JobDraft, router: Router) -> int:
+    """Return the container port. Only `rmctl.host` defaults to the first of several, as a route does."""
+    if text := router.port.text:
+        if not _is_port(text):
+            raise Rejected(router.port, f"expected a port from 1 to {MAX_PORT}, got {router.port.quoted}")
+        return int(text)
+    published = sorted(job.service["ports"].children, key=lambda port: f"{port['host_ip'].text}:" == LOOPBACK)
+    declared = [port["target"].text for port in published if port["protocol"].text == "tcp"]
+    declared += [port.text.removesuffix("/tcp") for port in job.service["expose"].children]
+    ports = list(dict.fromkeys(map(int, filter(_is_port, declared))))
+    if not ports or (len(ports) > 1 and router.port.key != PORT_LABEL):
+        count = "several TCP ports" if ports else "no TCP port"
+        raise Rejected(router.rule, f"the service has {count} in ports or expose; set the label {router.port.key}")
+    return ports[0]
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) <= len(str(MAX_PORT)) and 1 <= int(text) <= MAX_PORT
+
+
+def _publish(bundle: BundleDraft, job: JobDraft, target: int, origin: Setting) -> int:
+    """Return the host port that leads to a container port, and add one if there is none."""
+    mappings = [port for port in _tcp_ports(job) if target - container_port(port) in range(len(_numbers(port)))]
+    reachable = [port for port in mappings if not port.startswith(LOOPBACK)]
+    for port in reachable:
+        if container_port(port) == target:  # a route can use only the first port of a range
+            return _numbers(port)[0]
+    if mappings and not reachable:
+        problem = f"port {target} is published only on 127.0.0.1, where the edge cannot reach it"
+        raise Rejected(origin, f"{problem}; remove the address from its entry in ports")
+    if job.service["network_mode"].text == "host":
+        job.add("requirements.requiredHostPorts", f"{target}/tcp", origin)
+        return target
+    number = _derive_port(bundle, job, origin)
+    job.add("requirements.requiredHostPorts", f"{number}{'+' * (_replicas(job) > 1)}:{target}/tcp", origin)
+    return number
+
+
+def _derive_port(bundle: BundleDraft, job: JobDraft, origin: Setting) -> int:
+    """Return the first port, from a hash of the names onwards, that leaves a free port for each replica."""
+    taken: set[int] = set()
+    for other in bundle.jobs.values():
+        for numbers in map(_numbers, _tcp_ports(other)):
+            taken.update(range(numbers.start, numbers.stop + _replicas(other) - 1))
+    start = zlib.crc32(f"{bundle.project.name}/{job.service.key}".encode()) % len(DERIVED_PORTS)
+    for number in chain(DERIVED_PORTS[start:], DERIVED_PORTS[:start]):
+        if taken.isdisjoint(range(number, number + _replicas(job))):
+            return number
+    raise Rejected(origin, f"no port from {DERIVED_PORTS[0]} to {DERIVED_PORTS[-1]} is free; publish one in ports")
+
+
+def _tcp_ports(job: JobDraft) -> list[str]:
+    return [port for port in job.entry.get("requirements", {}).get("requiredHostPorts", ()) if port.endswith("/tcp")]
+
+
+def _numbers(mapping: str) -> range:
+    return port_numbers(host_port(mapping))
+
+
+def _replicas(job: JobDraft) -> int:
+    """An invalid count is reported later, by the bundle's validation."""
+    return max(1, min(int(job.entry.get("count", 1)), MAX_JOBS_PER_BUNDLE))
