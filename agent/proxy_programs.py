@@ -1,4 +1,4 @@
-"""Finds the edge's proxies on this node. The server names a proxy, and never sends its command line."""
+"""Finds the edge's proxies on this node, so that the server never has to send a command line."""
 
 from __future__ import annotations
 

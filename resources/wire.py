@@ -12,6 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.resource import METADATA_ANNOTATIONS, Resource, Spec, Status
 
 API_VERSION = "rmctl/v1"
+OWNER_LABELS = {"route": BUNDLE_LABEL, "node-service": EDGE_LABEL}
 R = TypeVar("R", bound=Resource[Any, Any])
 
 
@@ -85,7 +86,7 @@ def owner_reference(kind: str, name: str, labels: Mapping[str, str], owner: str)
 
     A job's name starts with its bundle's name. A route and a proxy's service have their owner's name in a label.
     """
-    label = {"route": BUNDLE_LABEL, "node-service": EDGE_LABEL}.get(kind, "")
+    label = OWNER_LABELS.get(kind, "")
     return {
         "apiVersion": API_VERSION,
         "kind": "edge" if label == EDGE_LABEL else "bundle",

@@ -13,7 +13,7 @@ from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import KEY_ANNOTATION
-from rmctl.resources.wire import API_VERSION, annotation_fields, owner_reference, status_document
+from rmctl.resources.wire import API_VERSION, OWNER_LABELS, annotation_fields, owner_reference, status_document
 from rmctl.store import resource_rows
 from rmctl.store.db.cached_resources import BY_LABEL, read_rows
 from rmctl.store.db.statements import prepared
@@ -110,7 +110,7 @@ def text_of(row: Any) -> str:
     if row.deletion_timestamp is not None:
         optional += f',"deletionTimestamp":"{_at(row.deletion_timestamp)}"'
     if row.owner:
-        labels = {} if row.kind == "job" else json.loads(row.labels)
+        labels = json.loads(row.labels) if row.kind in OWNER_LABELS else {}
         optional += f',"ownerReferences":[{_dumps(owner_reference(row.kind, row.name, labels, row.owner))}]'
     return (
         f'{{"apiVersion":"{API_VERSION}","kind":"{row.kind}","metadata":{{"name":{quoted(row.name)},'

@@ -11,7 +11,7 @@ from rmctl.resources.kinds.bundle import Bundle, Claim
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_references import first_port
-from rmctl.resources.kinds.route import HTTP, Route, RouteSpec
+from rmctl.resources.kinds.route import CHAIN_KEY, HTTP, PRIVATE_KEY, Route, RouteSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.store import listing, queue, resources
@@ -83,3 +83,10 @@ def read_table(job: JobSpec, reader: Reader) -> Document:
 def revisions_in(table: Document) -> dict[str, str]:
     revisions = {name: revision_of(entry) for name, entry in table["routes"].items()}
     return revisions | ({CHALLENGES: table["thumbprint"]} if table["thumbprint"] else {})
+
+
+def secret_written(tx: Tx, project: str, key: str) -> None:
+    """Enqueue the routes that may take their certificate from a secret with this key."""
+    for route in listing.list_refs(tx, "route") if key in (CHAIN_KEY, PRIVATE_KEY) else ():
+        if route.project == project:
+            queue.enqueue(tx, route)

@@ -1,4 +1,4 @@
-"""The steps of an ACME order, each of which can be repeated after a crash. Certbot's library speaks the protocol."""
+"""The steps of an ACME order with Certbot's library, each of which can be repeated after a crash."""
 
 from __future__ import annotations
 

@@ -15,7 +15,6 @@ from threading import Lock
 from typing import NamedTuple
 
 from rmctl.resources.names import Ref
-from rmctl.store import listing, queue
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import StateChanged
@@ -156,9 +155,6 @@ class SecretKey(NamedTuple):
 def put(tx: Tx, project: str, name: str, key: str, digest: str) -> None:
     meta.put(tx, _index_name(project, name, key), {"digest": digest, "at": tx.now})
     tx.notify(StateChanged(Ref("secret", name, project)))
-    if key.startswith("tls."):  # a route may take its certificate from this secret
-        for route in (ref for ref in listing.list_refs(tx, "route") if ref.project == project):
-            queue.enqueue(tx, route)
 
 
 def remove(tx: Tx, project: str, name: str, key: str | None = None) -> int:

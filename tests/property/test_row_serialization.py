@@ -44,6 +44,9 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
     "webhook": {"secret": {"secret": "hooks", "key": "one"}, "wakes": WAKES},
     "node-service": {"pools": "all", "job": {"command": ["ship"], "requirements": {"requiredCapacity": 0.5}}},
     "alert": {"to": [{"mail": "ops@example.org"}], "after": {"Stalled": 1.5}},
+    "address": {"ip": "192.0.2.10"},
+    "edge": {"nodes": "edge=yes", "allow": {"shop": ["*.example.com"]}},
+    "route": {"host": "app.example.com", "bundle": "b", "job": "web"},
     "oddity": {"any": {"thing": [1, 2.5, 1e22, -0.0, None, True, "\u00fc"]}},
 }
 STATUSES: dict[str, dict[str, Any]] = {

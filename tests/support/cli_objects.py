@@ -202,6 +202,9 @@ def the_demo() -> dict[str, list[Object]]:
         "webhooks": [],
         "alerts": [],
         "volumes": [],
+        "edges": [],
+        "addresses": [],
+        "routes": [],
         "node-services": [],
     }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,6 +17,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
+from rmctl.resources.kinds.job_references import JobReference
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.origin import Revision
@@ -46,6 +48,7 @@ class BundleStage:
     templates: dict[str, TemplateSpec] = field(default_factory=dict)
     domains: dict[str, Domain] = field(default_factory=dict)
     neighbours: Peers = field(default_factory=Peers)
+    references: Sequence[JobReference] = ()
     now: float = NOW
     specs: SpecHistory = field(default_factory=SpecHistory)
 
@@ -63,7 +66,14 @@ class BundleStage:
 
     def decide(self) -> Decision:
         jobs = tuple(summarized(self.jobs[name]) for name in sorted(self.jobs))
-        view = BundleView(jobs, self.templates, self.domains, self.neighbours, change=self.specs.origin(self.bundle))
+        view = BundleView(
+            jobs,
+            self.templates,
+            self.domains,
+            self.neighbours,
+            change=self.specs.origin(self.bundle),
+            references=self.references,
+        )
         return BundleController().decide(self.bundle, view, Facts(now=self.now))
 
     def run(self) -> Decision:

@@ -1,4 +1,4 @@
-"""A job for the traffic tests: `echo_server.py http|udp ADDRESS PORT`. It responds with its node and its version."""
+"""A job that responds with its node and its version: `echo_server.py http|udp ADDRESS PORT`."""
 
 from __future__ import annotations
 

@@ -37,6 +37,9 @@ NAMESPACED = (
     "webhooks",
     "alerts",
     "volumes",
+    "edges",
+    "addresses",
+    "routes",
 )
 
 

@@ -1,4 +1,4 @@
-"""A fleet on its own network: every machine has a network namespace, with a private /run and /etc. Requires root."""
+"""A fleet on its own network: every machine has a network namespace, with a private /run and /etc."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The traffic scenarios that have a time limit. The tests check their outcome, and the benchmark their times."""
+"""Traffic scenarios whose outcome the tests check, and whose times the benchmark measures."""
 
 from __future__ import annotations
 

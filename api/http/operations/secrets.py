@@ -16,6 +16,7 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.api.http.secret_validation import name_errors, value_problem
+from rmctl.controllers.fleet.traffic import secret_written
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.instants import rfc3339
@@ -67,6 +68,7 @@ class SecretRoutes(RouteGroup):
             indexed = secrets.find_digest(tx, project, name, key)
             digest = digests.replacing(indexed)
             secrets.put(tx, project, name, key, digest)
+            secret_written(tx, project, key)
             secrets.unmark_managed(tx, project, name, key)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
             outcome = "created" if indexed is None else "configured"

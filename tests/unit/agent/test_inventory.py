@@ -146,10 +146,12 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
     assert [device.id for device in reported.devices] == ["gpu0"]
     assert [(driver.id, driver.version, list(driver.kinds)) for driver in reported.drivers] == [
         ("process", VERSION, ["command"]),
+        ("edge", VERSION, []),
         ("batch", VERSION, []),
         ("container-options", VERSION, []),
         ("env-references", VERSION, []),
         ("streams", VERSION, []),
+        ("traffic", VERSION, []),
         ("volumes", VERSION, []),
     ]
     reported.images.append("registry.example/encoder:3")

@@ -63,7 +63,7 @@ def test_files_are_written_and_replaced_by_later_versions(directories: FileLocat
     (directories.jobs / NAME / "own").write_text("of the job")
     write([JobFile("a", "")], directories, no_memory)
     assert tree(directories) == {"a": "", "own": "of the job"}
-    rewrite([JobFile("a", "4"), JobFile("d", "5")], directories)
+    rewrite([JobFile("a", "4"), JobFile("d", "5")], directories, pytest.fail, is_container=False)
     rewrite([JobFile("a", "4")], directories)
     assert tree(directories) == {"a": "4", "own": "of the job"}
 
@@ -80,8 +80,10 @@ def test_a_secret_is_a_symlink_to_a_private_in_memory_file(directories: FileLoca
     )
     assert not any("private" in path.read_text() for path in directories.jobs.parent.rglob("*.json"))
 
-    rewrite([JobFile("tls/key", "", secret=True), JobFile("a", "1")], directories)
+    rewrite([JobFile("tls/key", "", secret=True), JobFile("a", "1")], directories, pytest.fail, is_container=False)
     assert link.read_text() == "private"
+    rewrite([JobFile("tls/key", "renewed", secret=True)], directories, lambda: target.parent, is_container=False)
+    assert (link.read_text(), target.stat().st_mode & 0o777) == ("renewed", 0o400)
 
     memory.open("other")
     memory.sweep({"other"})
@@ -120,7 +122,7 @@ def test_a_container_mounts_secrets_and_files_with_absolute_paths(directories: F
 
     mounted = Path(mounts["/etc/app.conf"])
     inode = mounted.stat().st_ino
-    rewrite([JobFile("/etc/app.conf", "short")], directories)
+    rewrite([JobFile("/etc/app.conf", "short")], directories, pytest.fail, is_container=True)
     assert (mounted.read_text(), mounted.stat().st_ino) == ("short", inode)
 
 

@@ -12,7 +12,7 @@ from rmctl.controllers.workloads.expansion import expand, run_fingerprint
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.controllers.workloads.rollout import promoted
 from rmctl.resources.kinds.job import LastExit
-from rmctl.resources.kinds.job_references import format_peers
+from rmctl.resources.kinds.job_references import format_peers, reference_of
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from tests.support.builders import a_job_entry
@@ -30,7 +30,8 @@ def refresh_peers(stage: BundleStage, **others: BundleStage) -> BundleStage:
     """Refresh the bundle's view of its peers, on nodes with the addresses 10.0.0.a, 10.0.0.b and so on."""
     jobs = {"ch": tuple(stage.jobs.values())} | {name: tuple(other.jobs.values()) for name, other in others.items()}
     addresses = {f"node-{letter}": f"10.0.0.{letter}" for letter in "abcdef"}
-    stage.neighbours = Peers(jobs, addresses)
+    active = {name: state.role for name, other in others.items() if (state := other.bundle.status.active)}
+    stage.neighbours = Peers(jobs, addresses, active)
     return stage
 
 
@@ -114,13 +115,13 @@ def test_a_cross_bundle_reference_falls_back_to_the_backup_and_is_sticky() -> No
     stage = BundleStage.of(web("shop/db.address", "shop/db.port"))
     stage.run()
     assert stage.jobs["ch.primary.web"].labels["rmctl/uses.shop"] == "true"
-    shop.job("shop.backup.db", node="node-b")
+    shop.job("shop.primary.db", "pending", (False, "NoFit"), plans=1).job("shop.backup.db", node="node-b").run()
     refresh_peers(stage, shop=shop).run()
     assert peers(stage) == {"shop/db": "10.0.0.b:5432"}
-    shop.job("shop.primary.db", node="node-a")
+    shop.job("shop.primary.db", node="node-a").run()
     refresh_peers(placed(stage, web="node-c"), shop=shop).run()
     assert peers(stage) == {"shop/db": "10.0.0.b:5432"}
-    shop.job("shop.backup.db", "pending", (False, "NoFit"), node=None)
+    shop.job("shop.backup.db", "pending", (False, "NoFit"), node=None, plans=1).run()
     refresh_peers(stage, shop=shop).run()
     assert peers(stage) == {"shop/db": "10.0.0.a:5432"}
     refresh_peers(placed(stage, web="node-c")).run()
@@ -293,8 +294,11 @@ def test_a_cross_bundle_ready_list_fails_over_to_the_backup() -> None:
     stage = BundleStage.of(a_proxy(upstream=READY_FILE | {"each": "shop/web"}))
     assert listed(stage, "shop/web.ready", shop=shop) == "a:81,b:82,c:83"
     assert stage.jobs["ch.primary.proxy"].labels["rmctl/uses.shop"] == "true"
+    shop.references = [reference_of("shop/web.ready")]
+    shop.run()
     for name in NODES:
         shop.job(f"shop.primary.{name}", ready=(False, "NotReady"))
+    shop.run()
     assert listed(stage, "shop/web.ready", shop=shop) == "f:81"
 
 

@@ -121,7 +121,8 @@ def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_pla
     stage.mark_failed("ch.primary.web", CEILING)
     decision = stage.run()
     assert [(e.type, e.severity, e.message) for e in decision.events] == [
-        ("BundleBroken", "Warning", f"ch/primary/web: {CEILING}")
+        ("BundleBroken", "Warning", f"ch/primary/web: {CEILING}"),
+        ("Switched", "Warning", "the backup replica is active in term 2: ch/primary/web is not ready"),
     ]
     broken = stage.bundle.status.broken
     assert broken is not None

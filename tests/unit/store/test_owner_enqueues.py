@@ -66,6 +66,8 @@ CHANGED_VALUES: dict[str, Any] = {
     "ports": ("7",),
     "peers": {"db": "10.0.0.9:7"},
     "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
+    "proxied": {"app.example.com": "7"},
+    "active_instance": "i",
     "pending_stops": (PendingStop(instance="i", since=7.0),),
     "gpu_index": 7,
     "devices": ("gpu-7",),
