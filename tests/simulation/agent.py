@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ from rmctl.controllers.providers.agent_commands import (
     Handover,
     PullImage,
     RunTasks,
+    SetRank,
     StartJob,
     StartPrepared,
     StartSlots,
@@ -36,6 +38,8 @@ from rmctl.resources.records.effect import (
     Deferred,
     Rejected,
 )
+from rmctl.resources.records.floating import address_driver
+from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.records.task_report import SlotProgress
 from rmctl.resources.version import VERSION
 from tests.simulation import slots
@@ -46,6 +50,7 @@ from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
 from tests.simulation.network import Ack, Beat, Link, Result, Session
 from tests.simulation.scheduler import FairLock
 from tests.simulation.volumes import CopyList
+from tests.simulation.vrrp import IP, RankFile
 from tests.support.copies import COPY_DRIVERS
 
 if TYPE_CHECKING:
@@ -54,6 +59,8 @@ if TYPE_CHECKING:
 HEARTBEAT_SECONDS = 5.0
 MISSED_HEARTBEATS = 3
 WELCOME_SECONDS = 10.0
+LEAVE_TIMEOUT_SECONDS = 1.5
+EDGE_NODES = 2
 SETTLING_SECONDS = 5.0
 SUPERSEDED_GRACE_SECONDS = 4.0
 STEP_SECONDS = (0.0, 0.0, 0.0, 1.0, 25.0)
@@ -72,12 +79,19 @@ class SimAgent:
         if world.profile.compose or world.profile.volumes:
             drivers = (*drivers, Driver("container-options"))
             self.inventory = replace(self.inventory, drivers=drivers, allowed=(PERMISSION,) if world.nodes else ())
+        if world.profile.traffic:
+            drivers = (*drivers, Driver("edge"), Driver("traffic"), Driver(address_driver(IP), "1"))
+            labels = {"edge": "yes"} if len(world.nodes) < EDGE_NODES else {}
+            self.inventory = replace(self.inventory, drivers=drivers, labels=labels)
         self.polls_notices = False
         self._notice: wire.Notice | None = None
         self.token = token or f"join-{name}"
         self.credential = f"credential-of-{name}-that-is-long-enough-to-be-taken"
         self.link = Link(world.scheduler, latency)
         self.machine = Machine(world, name, self._changed)
+        self.ranks = RankFile(self.machine, lambda: self._wakeup.set())
+        self.arrivals: deque[tuple[float, float]] = deque(maxlen=200)
+        """When each heartbeat reached the server's machine, and the pace that it promised."""
         self.lies = False
         self.joined = False
         self.session: Session | None = None
@@ -104,6 +118,8 @@ class SimAgent:
         self._in_flight = 0
         self._wakeup = self.world.scheduler.signal()
         self._up = True
+        self._is_leaving = False
+        self._pace = 0.0
         self._locks: dict[str, FairLock] = {}
         for process in list(self.machine.processes.values()):
             if process.alive and not process.running:
@@ -116,6 +132,7 @@ class SimAgent:
                 self._report(process.facts)
             if process.running:
                 process.output.connect()
+        self.ranks.refresh()
         self.environment.spawn("agent", self._run)
 
     def connected_for(self) -> float:
@@ -135,11 +152,23 @@ class SimAgent:
             self.session.close_agent_end()
         self._disconnect()
 
+    def exit_cleanly(self) -> None:
+        """Simulate SIGTERM: withdraw the promised pace, and exit once the server has acknowledged that."""
+        environment, self._is_leaving = self.environment, True
+        if self._pace and self.session is not None:
+            self._pace = 0.0
+            self._wakeup.set()
+            self.world.scheduler.sleep(LEAVE_TIMEOUT_SECONDS)
+        if self.environment is environment:
+            self.kill()
+
     def reboot(self, *, wiped: bool, clean: bool = False) -> None:
         """Reboot the machine, which kills every instance. With `wiped`, the agent's data directory is lost too."""
         self.kill()
         self.machine.reboot(clean=clean and not wiped)
+        self.ranks.write(0)
         if wiped:
+            self.ranks.grant(replace(self.ranks.granted, rank=0))
             for process in self.machine.processes.values():
                 if process.alive and process.command.spec.gang_size:  # the rest of its gang may have started
                     self.world.watcher.ended(process)
@@ -183,6 +212,7 @@ class SimAgent:
     def _changed(self, process: Process) -> None:
         if self._up:
             self._report(process.facts)
+            self.ranks.refresh()
 
     def report_progress(self, progress: SlotProgress) -> None:
         """Send a finished batch's results. If they are lost, the next Hello repeats them."""
@@ -232,6 +262,7 @@ class SimAgent:
             join_token=self.token,
             report_seq=self._last,
             copies=self.machine.volumes.reports(),
+            ranks=self.ranks.reports,
             uptime=1 + self.world.scheduler.monotonic,
             progress={facts.id: progress for facts in instances if (progress := self._progress_of(facts))},
         )
@@ -252,7 +283,8 @@ class SimAgent:
             return False
         self._renew(beats, 0, welcome)
         self._resume(hello, welcome)
-        self._wakeup, copies = down.wakeup, hello.copies
+        self._wakeup, copies, ranks = down.wakeup, hello.copies, hello.ranks
+        self._pace = promised = 0.0
         seq, next_heartbeat, last_sent, notice = 0, scheduler.monotonic, hello.report_seq, None
         while True:
             down.wakeup.clear()
@@ -260,14 +292,16 @@ class SimAgent:
                 message = down.messages.popleft()
                 if isinstance(message, Beat):
                     self._renew(beats, message.seq, welcome)
+                    self._pace = 0.0 if self._is_leaving else message.pace_seconds
                 else:
                     self._dispatch(session, message)
             if down.closed or scheduler.monotonic >= beats.last_ack_at + MISSED_HEARTBEATS * HEARTBEAT_SECONDS:
                 return True
-            if scheduler.monotonic >= next_heartbeat:
-                seq, next_heartbeat = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
+            if scheduler.monotonic >= next_heartbeat or (promised, ranks) != (self._pace, self.ranks.reports):
+                seq, next_heartbeat = seq + 1, scheduler.monotonic + (self._pace or HEARTBEAT_SECONDS)
                 beats.send(seq, scheduler.monotonic)
-                session.send_up(Beat(seq))
+                session.send_up(Beat(seq, self._pace, None if ranks == self.ranks.reports else self.ranks.reports))
+                promised, ranks = self._pace, self.ranks.reports
             if copies != self.machine.volumes.reports():
                 copies = self.machine.volumes.reports()
                 session.send_up(CopyList(copies))
@@ -301,6 +335,10 @@ class SimAgent:
             case CopyCommand() as command:
                 self._in_flight += 1
                 self.environment.spawn(f"copy-{command.effect[-9:]}", lambda: self._command_copy(session, command))
+            case SetRank() as command:
+                self.world.watcher.sent(command)
+                self._in_flight += 1
+                self.environment.spawn(f"rank-{command.effect[-9:]}", lambda: self._set_rank(session, command))
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
                 pulled = self.machine.images.pull(pull.image, always=pull.always) if pull.image else Applied("")
@@ -390,6 +428,21 @@ class SimAgent:
         self._in_flight -= 1
         self._wakeup.set()
 
+    def _set_rank(self, session: Session, command: SetRank) -> None:
+        """Ranks are stored in the order in which they arrive, and need no journal."""
+        fault = self.world.command_fault()
+        with self._locks.setdefault(command.rank.ip, FairLock(self.world.scheduler)):
+            if fault == "slow disk":
+                self._delay()
+            if fault != "torn before":
+                self.ranks.grant(command.rank)
+        if fault in ("torn before", "torn after"):
+            session.reset()
+        elif self.session is session:
+            self._results.append(Result(command.effect, Applied("")))
+        self._in_flight -= 1
+        self._wakeup.set()
+
     def _hand_over(self, session: Session, step: Handover) -> None:
         """Handover steps carry sequence numbers, so they are neither journaled nor serialized."""
         fault = self.world.command_fault()
@@ -471,7 +524,12 @@ class SimAgent:
         if any(file.path == CONFIG_FILE and file.text == REFUSED_TEXT for file in command.files):
             return Rejected(f"cannot write {CONFIG_FILE}", UNSUPPORTED)
         process.command = replace(process.command, files=command.files)
-        self.machine.read_config(process)
+        self.world.files_written(process)
+        if command.signal:
+            self.machine.read_config(process)
+        if command.revision:
+            assert command.revision in (process.file(CONFIG) or "")
+            self.world.scheduler.sleep(self.environment.random().choice([0.1, 1.0]))
         return Applied(command.instance)
 
     def _handle_stop(self, command: Command) -> ApplyResult:

@@ -125,6 +125,12 @@ class DisruptionLaws:
         if peers and not covered and ready_instance(before) and not self._may_take_last(job, permit, node):
             self._world.fail(f"{prefix}, but none of {[peer.name for peer in peers]} is ready and undisrupted")
 
+    def is_urgent(self, job: Job, permit: Permit, owner: Bundle) -> bool:
+        """Whether the disruption is exempt from the budget, or forced."""
+        node, drains = self._node_of(permit.instance) or job.status.node, self._world.watcher.drains
+        is_forced = drains.forced_share_elapsed(node) >= 0 or (permit.cause == "move" and job.uid in self._forced_jobs)
+        return is_forced or drains.evicts(node) or self._ignores_budget(job, permit, owner)
+
     def _ignores_budget(self, job: Job, permit: Permit, owner: Bundle | NodeService) -> bool:
         all_at_once = isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce"
         drains = self._world.watcher.drains

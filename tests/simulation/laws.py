@@ -1,4 +1,4 @@
-"""The base class for a set of invariants that the watcher checks in the `batch` or `compose` profile."""
+"""The base class for a set of invariants that the watcher checks in some of the profiles."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.store.db.transaction import Tx
 
@@ -25,11 +26,17 @@ class Laws:
     def notified(self, note: object) -> None:
         """Called for each of a commit's notifications, in order, once the watcher's own state reflects it."""
 
+    def command_issued(self, command: EffectRecord) -> None:
+        """Called for each agent command that a commit has recorded, before `committed`."""
+
     def committed(self, notes: Sequence[object]) -> None:
         """Called at the end of each commit."""
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         """Called just before a process starts."""
+
+    def files_written(self, process: Process) -> None:
+        """Called when a process has started, or its files have been rewritten."""
 
     def task_starting(self, slot: Process, task: Task) -> None:
         """Called just before a slot starts a task."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
 from tests.simulation.disruption_laws import ready_instance
+from tests.simulation.failover_laws import active_role
 from tests.simulation.machine import READY_LIST, Process
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class ListLaws:
         if command.kind != "StopJob" or job is None:
             return
         instance, now = command.request["instance"], self._world.scheduler.now
-        process = self._process(command.target, instance)
+        process = self._world.find_process(command.target, instance)
         if process is None or process.facts.state != "ready" or not process.facts.ports:
             return
         for user, listed in self._lists():
@@ -63,23 +64,23 @@ class ListLaws:
     def _lists(self) -> Iterator[tuple[Job, list[str]]]:
         """Yield each ready job that has a list, with the addresses in its instance's file."""
         for job in self._world.watcher.jobs.values():
-            process = self._process(job.status.node, ready_instance(job)) if READY_LIST in job.spec.files else None
+            process = self._world.find_process(job.status.node, ready_instance(job)) if READY_LIST in job.spec.files else None
             if process is not None and process.running and not job.deleting:
                 yield job, (process.file(READY_LIST) or "").split()
 
     def _ready_addresses(self, user: Job) -> list[str]:
         jobs = (job for job in self._world.watcher.jobs.values() if _is_listed_by(job, user) and not job.deleting)
-        processes = (self._process(job.status.node, ready_instance(job)) for job in jobs)
+        owners = self._world.watcher.owners
+        jobs = (job for job in jobs if job.owner == user.owner or job.spec.role == active_role(owners[job.owner or ""]))
+        processes = (self._world.find_process(job.status.node, ready_instance(job)) for job in jobs)
         return [self._address(p) for p in processes if p is not None and p.facts.state == "ready" and p.facts.ready]
-
-    def _process(self, node: str | None, instance: str | None) -> Process | None:
-        agent = self._world.find_node(node or "")
-        return None if agent is None else agent.machine.processes.get(instance or "")
 
     def _address(self, process: Process) -> str:
         return f"{self._world.node(process.facts.node).inventory.address}:{process.facts.ports[0].partition('/')[0]}"
 
 
 def _is_listed_by(job: Job, user: Job) -> bool:
+    """A list names a job of its own replica, or of either replica of another bundle."""
+    bundle, _, entry = (user.spec.files[READY_LIST].each or "").rpartition("/")
     same_replica = (job.owner, job.spec.role) == (user.owner, user.spec.role)
-    return same_replica and job.spec.entry == user.spec.files[READY_LIST].each
+    return job.spec.entry == entry and (job.spec.bundle == bundle if bundle else same_replica)

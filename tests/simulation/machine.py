@@ -24,6 +24,7 @@ READY_SECONDS = 1.0
 FENCE_GRACE_SECONDS = 9.0
 CONFIG_FILE = "app.conf"
 READY_LIST = "upstreams"
+STATE_FILE = "state"
 BAD_TEXT = "bad"
 """A job exits soon after it has read a configuration file with this text."""
 REFUSED_TEXT = "refused"
@@ -129,6 +130,7 @@ class Machine:
         if command.spec.image is not None:
             always = command.spec.container is not None and command.spec.container.pull == "always"
             process.image_digest = command.image_digest or self.images.digest(command.spec.image, always=always)
+        self.world.files_written(process)
         self.read_config(process)
         if process.image_digest in self.world.registry.broken or command.spec.env.get("RELEASE", "").startswith(BROKEN):
             self._clock.later(BAD_TEXT_SECONDS, lambda: self.end(process, "exited", code=1))

@@ -7,8 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from rmctl.api.agents.messages import Hello
 from rmctl.controllers.providers.agent_commands import Command
 from rmctl.resources.records.effect import ApplyResult
+from rmctl.resources.records.floating import Rank
 from tests.simulation.scheduler import Scheduler
 
 if TYPE_CHECKING:
@@ -21,6 +23,9 @@ class Beat:
     """A heartbeat, or its acknowledgement."""
 
     seq: int
+    pace_seconds: float = 0.0
+    """The interval that the agent promises, or that the server asks for."""
+    ranks: tuple[Rank, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -115,9 +120,16 @@ class Session:
         """Read by the server."""
         self.down = End(server.world.scheduler)
         """Read by the agent."""
+        self.stored_pace = 0.0
 
     def send_up(self, message: object) -> None:
-        self._link.up.carry(lambda: self.up.put(message))
+        self._link.up.carry(lambda: self._arrive(message))
+
+    def _arrive(self, message: object) -> None:
+        if isinstance(message, Beat | Hello) and not self.up.closed:
+            pace = message.pace_seconds if isinstance(message, Beat) else 0.0
+            self.agent.arrivals.append((self.server.world.scheduler.monotonic, pace))
+        self.up.put(message)
 
     def send_down(self, message: object) -> None:
         self._link.down.carry(lambda: self.down.put(message))

@@ -118,6 +118,8 @@ class Profile:
     """Whether a `mixed` workload also has the features of compose_features.py."""
     volumes: bool = False
     """Whether a `mixed` workload has the features of volume_mix.py instead."""
+    traffic: bool = False
+    """Whether a `mixed` workload also has the features of traffic_mix.py."""
     advice: bool = False
     """Whether a `mixed` workload is replaced by that of advice_mix.py."""
     excluded: tuple[str, ...] = ()
@@ -370,6 +372,15 @@ PROFILES = {
             capacity_milli=10_000,
             volumes=True,
             **{**MIXED, "changes": 4},
+        ),
+        Profile(
+            "traffic",
+            Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
+            settle_seconds=200.0,
+            capacity_milli=6000,
+            traffic=True,
+            excluded=("cron",),
+            **{**MIXED, "span_seconds": 20.0},
         ),
         Profile(
             "clouds",

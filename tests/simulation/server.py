@@ -13,6 +13,7 @@ from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
+from rmctl.controllers.providers.certificates import CertificateDriver
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
@@ -81,6 +82,16 @@ class SimServer:
         with self.store.read() as tx:
             return texts.find(tx, digest)
 
+    def _find_secret(self, project: str, secret: str, key: str) -> str | None:
+        return "value" if secret == BACKUP_SECRET else self.world.secrets.value(project, secret, key)
+
+    def _certificate_drivers(self) -> list[CertificateDriver]:
+        if not self.world.profile.traffic:
+            return []
+        driver = CertificateDriver(self.store, self.world.secrets, self.environment, self.world.authority.connect)
+        driver.prune()
+        return [driver]
+
     def _boot(self) -> None:
         """Open the store, take over the previous server's work, and start the manager."""
         self.store.start()
@@ -89,11 +100,12 @@ class SimServer:
         self.catalogs = self.world.machines.catalogs(self.store, self.environment)
         rented = () if self.world.rented is None else (self.world.rented.driver(self.environment),)
         messages = (Mailbox(self.world),) if self.world.profile.alerts else ()
+        agents = AgentDriver(self.connections, secrets=self._find_secret, texts=self._text)
         self.manager = Manager(
             self.store,
             self.environment,
             {controller.kind: controller for controller in CONTROLLERS},
-            [AgentDriver(self.connections, secrets=_find_secret, texts=self._text), *machines, *rented, *messages],
+            [agents, *machines, *rented, *messages, *self._certificate_drivers()],
             effect_workers=self.world.profile.effect_workers,
             max_per_tx=2,
             gather_seconds=GATHER_SECONDS * (self.world.seed % 2),
@@ -199,11 +211,19 @@ class SimServer:
             raise result
         return result
 
+    def _handle_heartbeat(self, beat: Beat, name: str, session: Session) -> None:
+        if beat.ranks is not None:
+            self.facts.ranks(name, beat.ranks)
+        self.facts.heartbeats((name,))
+        if beat.pace_seconds != session.stored_pace:
+            self.facts.pace(name, beat.pace_seconds)
+            session.stored_pace = beat.pace_seconds
+        session.send_down(Beat(beat.seq, self.facts.watched.pace_of(name)))
+
     def _dispatch(self, message: object, name: str, session: Session) -> None:
         match message:
             case Beat():
-                self.facts.heartbeats((name,))
-                session.send_down(message)
+                self._handle_heartbeat(message, name, session)
             case CopyList(reports=reports):
                 self.facts.copies(name, reports)
             case SlotProgress():
@@ -218,10 +238,6 @@ class SimServer:
             case Result(effect=effect, answer=answer):
                 if not self.connections.resolve(name, effect, answer):
                     hurry(self.facts, name)
-
-
-def _find_secret(_project: str, secret: str, _key: str) -> str | None:
-    return "value" if secret == BACKUP_SECRET else None
 
 
 def capped(instance: Any, now: float) -> Any:

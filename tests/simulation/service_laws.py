@@ -29,6 +29,10 @@ class ServiceLaws:
         self._services: dict[str, NodeService] = {}
         self._nodes: dict[str, Node] = {}
 
+    @property
+    def current(self) -> list[NodeService]:
+        return list(self._services.values())
+
     def written(self, resource: Resource[Any, Any]) -> None:
         match resource:
             case NodeService():

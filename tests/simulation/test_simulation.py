@@ -84,6 +84,7 @@ def test_the_workload_covers_every_kind_with_a_controller() -> None:
         (1, "alerts"),
         (1, "services"),
         (1, "volumes"),
+        *((seed, "traffic") for seed in range(12)),
     ):
         if uncovered:
             world = World(seed, profile)

@@ -127,6 +127,8 @@ class Watcher:
         self.rollouts.end_commit(commands)
         for command in commands:
             self.lists.command_issued(command)
+            for laws in self._world.feature_laws:
+                laws.command_issued(command)
 
     def _check_cancelled_starts(self) -> None:
         """A start is recorded as not applied only if that is true, unless its node was lost or deleted."""

@@ -17,6 +17,7 @@ from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.transaction import Tx
 from tests.simulation.advice_mix import AdviceMix
 from tests.simulation.agent import SimAgent
+from tests.simulation.authority import MemorySecrets, SimAuthority
 from tests.simulation.batch_mix import LAWS, BatchMix
 from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.cluster import Cluster
@@ -24,6 +25,7 @@ from tests.simulation.compose_mix import COMPOSE_LAWS, ComposeMix
 from tests.simulation.data_laws import DataLaws
 from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
+from tests.simulation.failover_laws import FailoverLaws
 from tests.simulation.faults import Faults
 from tests.simulation.final_checks import FinalChecks
 from tests.simulation.images import Registry
@@ -35,7 +37,10 @@ from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.rented import Rented
 from tests.simulation.scheduler import Scheduler
 from tests.simulation.server import SimServer
+from tests.simulation.traffic_laws import TrafficLaws
+from tests.simulation.traffic_mix import TrafficMix
 from tests.simulation.volume_mix import VolumeMix
+from tests.simulation.vrrp import Lan
 from tests.simulation.watcher import Watcher
 from tests.simulation.workload import Client
 from tests.support.builders import a_pool
@@ -73,6 +78,8 @@ class World:
         """Keyed by node name. Includes agents whose machines were terminated."""
         self.rented: Rented | None = None
         self._disturbed_until = 0.0
+        self.stalled_until = 0.0
+        """When the latest suspension of the whole server ends."""
         self._incarnations = itertools.count(1)
         self._pids = itertools.count(100)
         self._open_faults = 0
@@ -81,14 +88,16 @@ class World:
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
+        self.lan, self.authority, self.secrets = Lan(self), SimAuthority(self), MemorySecrets()
         self.storage = Storage(lambda name: self.node(name).machine.volumes if self.node(name).session else None)
         self.data_laws = DataLaws(self)
         self.client = Client(self)
         mix = BatchMix if self.profile.batch else CloudMix if self.profile.cloud else Mix
         mix = ComposeMix if self.profile.compose else AdviceMix if self.profile.advice else mix
-        mix = VolumeMix if self.profile.volumes else mix
+        mix = VolumeMix if self.profile.volumes else TrafficMix if self.profile.traffic else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
+        feature_laws = (FailoverLaws, TrafficLaws) if self.profile.traffic else feature_laws
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws]
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
@@ -136,10 +145,10 @@ class World:
             raise Violation("deadlock: no task is runnable")
 
     def _prepare(self) -> None:
-        silent, self.lost_seconds = self.random.choice(self.profile.limits)
+        self.silent_seconds, self.lost_seconds = self.random.choice(self.profile.limits)
         latency = self.random.choice([0.001, 0.05, 0.3])
         with self.disk.write(self.outside) as tx:
-            disconnect = {"silentSeconds": silent, "lostSeconds": self.lost_seconds}
+            disconnect = {"silentSeconds": self.silent_seconds, "lostSeconds": self.lost_seconds}
             pool = {**self.profile.pool, **({} if self.mix is None else self.mix.pool)}
             resources.create(tx, Ref("pool", "local"), a_pool(disconnect=disconnect, **pool))
             for zone in ZONES[: self.profile.nodes]:
@@ -255,6 +264,10 @@ class World:
         """Return the node's agent, or None if its machine has not booted."""
         return self._agents.get(name)
 
+    def find_process(self, node: str | None, instance: str | None) -> Process | None:
+        agent = self.find_node(node or "")
+        return None if agent is None else agent.machine.processes.get(instance or "")
+
     def next_pid(self) -> int:
         return next(self._pids)
 
@@ -285,6 +298,10 @@ class World:
         self.watcher.forking(agent, command)
         for laws in self.feature_laws:
             laws.forking(agent, command)
+
+    def files_written(self, process: Process) -> None:
+        for laws in self.feature_laws:
+            laws.files_written(process)
 
     def ended(self, process: Process) -> None:
         self.watcher.ended(process)

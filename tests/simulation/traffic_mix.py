@@ -1,0 +1,233 @@
+"""The `traffic` workload: the `mixed` bundle with failover, a floating address, and an edge with routes."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from rmctl.api.http.operations.switching import request_switch
+from rmctl.api.http.problems import Problem
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.failover import Role, SwitchRequest
+from rmctl.resources.names import Ref
+from rmctl.store.db.transaction import Tx
+from tests.simulation import features, stories
+from tests.simulation.features import Feature, register
+from tests.simulation.machine import READY_LIST, STATE_FILE
+from tests.simulation.mix import BUNDLE, Mix
+from tests.simulation.vrrp import IP
+from tests.support.builders import a_bundle, a_job_entry
+
+if TYPE_CHECKING:
+    from tests.simulation.scheduler import SimTask
+
+TRAITS: list[Feature] = []
+ACTIONS: list[Feature] = [*features.ACTIONS]
+EDGE, ADDRESS, CONSUMER = Ref("edge", "edge"), Ref("address", "ingest"), Ref("bundle", "consumer", "default")
+HOST = "app.example.com"
+
+
+class TrafficMix(Mix):
+    features = sys.modules[__name__]
+
+    def draw_traits(self) -> None:
+        self.others: dict[Ref, Document] = {}
+        """The manifests that are applied before the bundle."""
+        super().draw_traits()
+
+    def run(self) -> None:
+        for ref, manifest in self.others.items():
+            self.apply_manifest(ref, manifest)
+        super().run()
+
+    def await_startup(self) -> None:
+        """Agents adopt a faster pace only with their next heartbeat."""
+        self.world.scheduler.sleep(self.pick(4.0, 8.0, 8.0))
+
+
+def _others(mix: Mix) -> dict[Ref, Document]:
+    return cast("TrafficMix", mix).others
+
+
+# Traits
+
+
+@register(TRAITS, 0.85)
+def backup(mix: Mix) -> None:
+    mix.bundle["resiliencePolicy"] = {"sameNode": mix.pick("forbid", "forbid", "allow")}
+
+
+@register(TRAITS, 0.4)
+def job_address(mix: Mix) -> None:
+    _others(mix)[ADDRESS] = {"ip": IP}
+    mix.web["address"] = ADDRESS.name
+
+
+@register(TRAITS, 0.4, excludes=("job_address",))
+def count(mix: Mix) -> None:
+    mix.web["count"] = 2
+    mix.update["maxUnavailable"] = mix.pick(1, 1, 2)
+
+
+TRAITS += [trait for trait in features.TRAITS if trait.name not in ("count", "backup")]
+
+
+@register(TRAITS, 0.85, requires=("backup",))
+def failover(mix: Mix) -> None:
+    mix.bundle["failover"] = {"afterSeconds": mix.pick(2, 4, 4)}
+    mix.web["requirements"]["essential"] = mix.pick(False, False, True)
+
+
+@register(TRAITS, 0.4, requires=("failover",))
+def restart_on_demotion(mix: Mix) -> None:
+    mix.web["onDemotion"] = "restart"
+
+
+@register(TRAITS, 0.5)
+def state_file(mix: Mix) -> None:
+    mix.web.setdefault("files", {})[STATE_FILE] = {"text": "${replica.state} ${replica.term}", "fill": True}
+
+
+@register(TRAITS, 0.25)
+def consumer(mix: Mix) -> None:
+    """Another bundle lists the ready jobs of the active replica."""
+    upstreams = {"each": f"{BUNDLE.name}/web", "ready": True, "text": "${each.address}:${each.port} "}
+    entry = a_job_entry("reader", files={READY_LIST: upstreams}, reloadSignal="HUP")
+    _others(mix)[CONSUMER] = a_bundle(entry)
+
+
+@register(TRAITS, 0.5)
+def edge(mix: Mix) -> None:
+    _others(mix)[EDGE] = {"nodes": "edge=yes"}
+    mix.web["routes"] = [{"host": HOST}]
+
+
+@register(TRAITS, 0.7, requires=("edge",))
+def acme(mix: Mix) -> None:
+    _others(mix)[EDGE]["acme"] = {"agreeToTerms": True, "directory": "https://ca.invalid/directory"}
+
+
+@register(TRAITS, 0.2, requires=("edge",))
+def port_route(mix: Mix) -> None:
+    mix.web["routes"].append({"listen": "9000/tcp"})
+
+
+@register(TRAITS, 0.6, requires=("edge",), excludes=("job_address",))
+def edge_address(mix: Mix) -> None:
+    _others(mix)[ADDRESS] = {"ip": IP}
+    _others(mix)[EDGE]["address"] = ADDRESS.name
+
+
+# Actions
+
+
+@register(ACTIONS, 5, requires=("backup",))
+def switch(mix: Mix) -> None:
+    role: Role = mix.pick("backup", "backup", "primary")
+    request = SwitchRequest(role=role, force=mix.pick(False, False, True), by="somebody")
+
+    def write(tx: Tx) -> None:
+        with suppress(Problem):
+            request_switch(tx, BUNDLE, request)
+
+    mix.world.client.write(write)
+
+
+@register(ACTIONS, 1.5, requires=("backup",))
+def remove_backup(mix: Mix) -> None:
+    """Remove the backup, which may be the active replica, and sometimes add it again."""
+    switch(mix)
+    mix.world.scheduler.sleep(1.0)
+    removed = [(each, name, each.pop(name)) for each, name in _backup_fields(mix) if name in each]
+    mix.pick(Mix.apply, features.good_update)(mix)
+    if mix.pick(True, False):
+        mix.world.scheduler.sleep(mix.pick(0.3, 4.0))
+        for document, name, value in removed:
+            document[name] = value
+        mix.apply()
+
+
+def _backup_fields(mix: Mix) -> list[tuple[Document, str]]:
+    return [(mix.bundle, "resiliencePolicy"), (mix.bundle, "failover"), (mix.web, "onDemotion")]
+
+
+@register(ACTIONS, 5)
+def stall_server(mix: Mix) -> None:
+    """Suspend the whole process, for less or more than `silentSeconds`."""
+    world, seconds = mix.world, mix.pick(1.5, 3.0, 5.0, 10.0)
+    server, until, others = world.server, world.scheduler.monotonic + seconds, world.scheduler.stall
+
+    def stall(task: SimTask) -> float:
+        is_stalled = server is not None and task.process is server.environment and world.scheduler.monotonic < until
+        return until - world.scheduler.monotonic if is_stalled else others(task)
+
+    world.scheduler.stall = stall
+    world.stalled_until = until
+    world.disturb(seconds)
+    world.scheduler.sleep(seconds)
+
+
+@register(ACTIONS, 3)
+def restart_agent(mix: Mix) -> None:
+    node = mix.pick(*mix.world.nodes)
+    node.exit_cleanly()
+    mix.world.disturb()
+    mix.later(lambda: None if node.up else node.start(), seconds=mix.pick(1.0, 5.0, 12.0))
+
+
+@register(ACTIONS, 5)
+def isolate(mix: Mix) -> None:
+    """Cut a node off from the server and from the LAN."""
+    node, lan = mix.pick(*mix.world.nodes), mix.world.lan
+
+    def heal() -> None:
+        node.link.restore()
+        lan.isolated.discard(node.name)
+        lan.call_election()
+
+    node.link.cut()
+    lan.isolated.add(node.name)
+    lan.call_election()
+    mix.world.disturb()
+    mix.later(heal, seconds=mix.pick(1.0, 3.0, 6.0, 12.0))
+
+
+@register(ACTIONS, 3)
+def crash_web(mix: Mix) -> None:
+    if (running := mix.pick_process(entry="web")) is not None:
+        machine, process = running
+        machine.end(process, "exited", signal=9)
+
+
+@register(ACTIONS, 2, requires=("edge",))
+def drop_routes(mix: Mix) -> None:
+    with mix.temporarily(mix.web, "routes", []):
+        mix.apply()
+
+
+@register(ACTIONS, 1.5, requires=("job_address",))
+def drop_address(mix: Mix) -> None:
+    with mix.temporarily(mix.web, "address", None):
+        mix.apply()
+
+
+@register(ACTIONS, 1.5, requires=("edge",))
+def recreate_edge(mix: Mix) -> None:
+    stories.write(mix.world, partial(stories.delete, EDGE))
+    while any(service.spec.proxy for service in mix.world.watcher.services.current) and not mix.world.violations:
+        mix.world.scheduler.sleep(1.0)
+    mix.apply_manifest(EDGE, _others(mix)[EDGE])
+
+
+@register(ACTIONS, 4, requires=("edge",))
+def rival_claim(mix: Mix) -> None:
+    """A second bundle claims the host, which admission would refuse. The first one may let go of it for a while."""
+    rival = Ref("bundle", "rival", mix.pick("default", "other"))
+    entry = a_job_entry("site", requirements={"requiredCapacity": 0.5, "requiredHostPorts": ["8500+/tcp"]})
+    mix.apply_manifest(rival, a_bundle(entry | {"routes": [{"host": HOST}]}))
+    mix.world.scheduler.sleep(mix.pick(0.0, 3.0))
+    if mix.pick(True, False):
+        drop_routes(mix)
+    mix.apply_manifest(rival, a_bundle(entry))
