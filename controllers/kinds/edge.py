@@ -49,8 +49,9 @@ class EdgeController:
     def decide(self, resource: Edge, view: EdgeView, _facts: Facts) -> Decision:
         proxies = () if resource.deleting else sorted({HTTP, *(route.spec.proxy for route in view.routes)})
         desired = {service_name(proxy): _service(resource.spec, proxy) for proxy in proxies}
+        stored = {name: service.document for name, service in view.services.items()}
         children: tuple[Apply | Delete, ...] = (
-            *(Apply(Ref("node-service", name), document) for name, document in desired.items()),
+            *(Apply(Ref("node-service", name), each) for name, each in desired.items() if stored.get(name) != each),
             *(Delete(each.ref) for name, each in view.services.items() if name not in desired and not each.deleting),
         )
         acme = None if resource.deleting else resource.spec.acme
