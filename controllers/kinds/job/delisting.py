@@ -62,7 +62,7 @@ def _may_wait(builder: DecisionBuilder, allocation: Allocation, row: Instance) -
         and bool(row.ports or builder.view.address)
         and not evicted
         and not stop_sent
-        and not is_demoted(builder.job.spec)
+        and not (is_demoted(builder.job.spec) and builder.status.active_instance == row.id)
     )
 
 
