@@ -62,6 +62,8 @@ class DisruptionLaws:
         self._finishing: set[str] = set()
         """Instances of run-to-completion jobs that the server knows to be running."""
         self._overridden: set[str] = set()
+        self._once_active: set[str | None] = set()
+        """Instances that have existed while their replica was active."""
         self._runs: dict[tuple[object, ...], str] = {}
 
     def written(self, resource: Resource[Any, Any]) -> None:
@@ -75,6 +77,8 @@ class DisruptionLaws:
 
     def job_written(self, before: Job | None, job: Job) -> None:
         held, permit = None if before is None else before.status.disruption, job.status.disruption
+        if job.spec.replica is not None and not job.spec.is_standby:
+            self._once_active.add(job.status.instance_id)
         self._permitted.update(p.instance for p in (held, permit) if p is not None)
         if before is not None and permit is not None and (held is None or held.instance != permit.instance):
             self._world.counts[f"permits for {permit.cause}"] += 1
@@ -136,10 +140,15 @@ class DisruptionLaws:
         drains = self._world.watcher.drains
         return (
             self._is_overridden(job)
+            or self.is_demoted(job, permit.instance)
             or (all_at_once and permit.cause != "move")
             or (not job.spec.active and drains.was_drained(job.status.node))
             or drains.forced_share_elapsed(job.status.node) >= 2 / 3 - ROUNDING_SECONDS
         )
+
+    def is_demoted(self, job: Job, instance: str) -> bool:
+        """Whether `onDemotion: restart` stops the instance immediately."""
+        return job.spec.on_demotion == "restart" and job.spec.is_standby and instance in self._once_active
 
     def _is_overridden(self, job: Job) -> bool:
         """Whether a deletion, `stop --now`, `restart JOB`, `overlap: replace`, eviction or preemption applies."""

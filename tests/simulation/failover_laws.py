@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 REACTION_SECONDS = 2.0
 """A node that is being heard again may still cause a switch for this long."""
 MAX_STALL_SECONDS = 10.0
+MAX_FUTILE_SWITCHES = 2
 MIN_GAP_SHARE = 1.5 / 4
 """The share of `afterSeconds` that must be the node's own silence. A server stall of 2.5 heartbeats goes unnoticed."""
 
@@ -37,6 +38,8 @@ class FailoverLaws(Laws):
         """By bundle and term."""
         self._terms_read: dict[str, int] = {}
         self._deleted: list[Job] = []
+        self._planned_in_a_row = 0
+        """The planned switches since a job last took a permit."""
 
     def notified(self, note: object) -> None:
         match note:
@@ -45,6 +48,7 @@ class FailoverLaws(Laws):
             case ResourceWritten(resource=Job() as job, before=Job() as before) if ready_instance(before):
                 held, permit = before.status.disruption, job.status.disruption
                 if permit is not None and (held is None or held.instance != permit.instance):
+                    self._planned_in_a_row = 0
                     self._check_permit(before, job)
                 if job.deleting and not before.deleting:
                     self._deleted.append(job)
@@ -82,6 +86,9 @@ class FailoverLaws(Laws):
         if old is not None and new.role != old.role:
             self.world.counts[f"switches as {new.reason}"] += 1
             self._check_switch(bundle, old, new)
+            self._planned_in_a_row = self._planned_in_a_row + 1 if new.reason == "Planned" else 0
+            if self._planned_in_a_row > MAX_FUTILE_SWITCHES:
+                self.world.fail(f"{bundle.ref} keeps switching for a stop that does not happen: {new.message}")
 
     def files_written(self, process: Process) -> None:
         """An instance's file names a term as the bundle did, and never an older one than before."""

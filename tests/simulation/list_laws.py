@@ -34,13 +34,15 @@ class ListLaws:
             self._ever_ready.add(instance)
 
     def command_issued(self, command: EffectRecord) -> None:
-        """An instance in a ready list is never stopped, except after a timeout, an eviction or a fallback."""
+        """An instance in a ready list is never stopped, except after a timeout, eviction, demotion or fallback."""
         job = self._world.watcher.jobs.get(command.uid)
         if command.kind != "StopJob" or job is None:
             return
         instance, now = command.request["instance"], self._world.scheduler.now
         process = self._world.find_process(command.target, instance)
         if process is None or process.facts.state != "ready" or not process.facts.ports:
+            return
+        if self._world.watcher.disruptions.is_demoted(job, instance):
             return
         for user, listed in self._lists():
             if not _is_listed_by(job, user):

@@ -11,6 +11,7 @@ from rmctl.resources.kinds.job_references import Place, reference_of
 from rmctl.resources.names import Ref, job_key
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from tests.simulation.failover_laws import active_role
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -47,8 +48,9 @@ class PeerLaws:
                 continue
             for key, places in job.spec.peers.items():
                 self._world.counts["peers"] += 1
-                if not places and any(_is_placed(tx, job, key)):
-                    yield f"{job.ref} is waiting for {key}, which has been placed"
+                roles = {used.role for place in places if (used := job_key(place.job))}
+                if _is_placed(tx, job, key) and roles != {role := _role_used(tx, job, key)}:
+                    yield f"{job.ref} has {places} for {key}, which has been placed in the {role} replica"
                 yield from (f"{job.ref} uses {place.job} at {place.node}" for place in places if _moved(tx, job, place))
             if "peers" in job.spec.files:
                 yield from self._old_files(job)
@@ -63,12 +65,17 @@ class PeerLaws:
                     yield f"{process.facts.id} has {process.command.files[0].text} in its file, expected {text}"
 
 
-def _is_placed(tx: Tx, job: Job, key: str) -> Iterator[bool]:
+def _is_placed(tx: Tx, job: Job, key: str) -> bool:
     reference = reference_of(key)
-    for role in ("primary", "backup") if reference.bundle else (job.spec.role,):
-        name = f"{reference.bundle or job.spec.bundle}.{role}.{reference.job}"
-        peer = resources.find(tx, Ref("job", name, job.project))
-        yield peer is not None and not peer.deleting and peer.status.phase in PLACED
+    name = f"{reference.bundle or job.spec.bundle}.{_role_used(tx, job, key)}.{reference.job}"
+    peer = resources.find(tx, Ref("job", name, job.project))
+    return peer is not None and not peer.deleting and peer.status.phase in PLACED
+
+
+def _role_used(tx: Tx, job: Job, key: str) -> str:
+    """A reference leads to the job's own replica, or to the active one of the bundle that it names."""
+    bundle = reference_of(key).bundle
+    return active_role(resources.find(tx, Ref("bundle", bundle, job.project))) if bundle else job.spec.role
 
 
 def _moved(tx: Tx, job: Job, place: Place) -> bool:
