@@ -19,6 +19,7 @@ from rmctl.resources.kinds.edge import SERVICE, Edge, EdgeSpec, EdgeStatus, serv
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.route import HTTP, Route
+from rmctl.resources.labels import EDGE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.proxies import PROGRAMS
@@ -49,9 +50,12 @@ class EdgeController:
     def decide(self, resource: Edge, view: EdgeView, _facts: Facts) -> Decision:
         proxies = () if resource.deleting else sorted({HTTP, *(route.spec.proxy for route in view.routes)})
         desired = {service_name(proxy): _service(resource.spec, proxy) for proxy in proxies}
-        stored = {name: service.document for name, service in view.services.items()}
         children: tuple[Apply | Delete, ...] = (
-            *(Apply(Ref("node-service", name), each) for name, each in desired.items() if stored.get(name) != each),
+            *(
+                Apply(Ref("node-service", name), document, {EDGE_LABEL: resource.name})
+                for name, document in desired.items()
+                if name not in view.services or view.services[name].document != document
+            ),
             *(Delete(each.ref) for name, each in view.services.items() if name not in desired and not each.deleting),
         )
         acme = None if resource.deleting else resource.spec.acme
