@@ -101,7 +101,7 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
 
 def may_wait_indefinitely(verdict: Wait) -> bool:
     """Return True if a blocked move must not hold capacity on a target, because the job blocking it may need it."""
-    return verdict.reason != "Busy" or verdict.job.status.phase == "pending"
+    return verdict.reason not in ("Busy", "Active") or verdict.job.status.phase == "pending"
 
 
 def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBuilder:
@@ -238,14 +238,12 @@ def _launch_problem(builder: DecisionBuilder, name: str) -> str:
 def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
     """Atomically acquire the disruption permit and one of the pool's `maxMoving` slots.
 
-    Returns the builder and whether the move may proceed. A move that is part of an update needs no slot.
+    Returns the builder and whether the move may proceed. A move that is part of an update needs no slot. Waiting as
+    `Active` makes the bundle switch, so that comes last, when nothing else is in the way.
     """
     move, request = move_record.current_move(builder), request_of(builder)
     verdict = permits.check(builder, request)
-    if isinstance(verdict, Wait):
-        waiting = permits.wait(builder, request.cause, verdict)
-        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
-    if not move.is_replacement:
+    if not move.is_replacement and (not isinstance(verdict, Wait) or verdict.reason == "Active"):
         slot, limit = _slot(builder), move_record.disruption_of(builder).max_moving
         others = [other for other in builder.view.slots if other.uid != slot.uid]
         moving = sum(other.taken and not other.exempt and other.pool == slot.pool for other in others)
@@ -254,7 +252,11 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
             queued = builder if len(others) < len(builder.view.slots) else builder.adding(guards=(TakeSlot(slot),))
             reason = f"is waiting for its turn: {jobs}, and the limit is {limit}"
             return move_record.with_fields(queued, reason=reason), False
-        builder = builder.adding(guards=(TakeSlot(slot, limit),))
+        if not isinstance(verdict, Wait):
+            builder = builder.adding(guards=(TakeSlot(slot, limit),))
+    if isinstance(verdict, Wait):
+        waiting = permits.wait(builder, request.cause, verdict)
+        return move_record.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
     return move_record.with_fields(permits.take(builder, request.cause, verdict), reason=""), True
 
 
