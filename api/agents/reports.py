@@ -136,7 +136,7 @@ class AgentFacts:
         self._store.write(write)
 
     def pace(self, node: str, seconds: float) -> None:
-        self._store.write(lambda tx: _update_facts(tx, node, pace_seconds=seconds))
+        self._store.write(lambda tx: _update_facts(tx, node, pace_seconds=seconds, steady_since=tx.now))
 
     def ranks(self, node: str, ranks: tuple[Rank, ...]) -> None:
         self._store.write(lambda tx: _update_facts(tx, node, ranks=ranks))

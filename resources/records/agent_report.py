@@ -90,7 +90,7 @@ class NodeFacts:
     pace_seconds: float = 0.0
     """The shorter heartbeat interval that the agent has promised for a job with failover, or 0."""
     steady_since: float = field(default=0.0, compare=False)
-    """When the agent last connected, or was heard again after missing two heartbeats at that pace."""
+    """When the agent last connected, changed its pace, or was heard again after missing two heartbeats."""
     ranks: tuple[Rank, ...] = ()
     """The floating addresses that the node is set up for."""
 

@@ -220,9 +220,12 @@ class _Replicas:
         since = max(facts.last_heartbeat, hearing.started_at, *(each.steady_since for each in witnesses))
         is_fast = since == facts.last_heartbeat and all(each.pace_seconds for each in (facts, *witnesses))
         due = max(facts.overdue_at, since + (self.after_seconds or 0)) if is_fast else since + facts.silent_seconds
+        if not all(each.pace_seconds for each in witnesses):  # they cannot reveal a stall, so await its backlog
+            ready = ready_of(job) if _is_silent(job) else None
+            due = max(due, (self.now if ready is None else ready.last_transition_time) + (self.after_seconds or 0))
         is_doubtful = any(each.pace_seconds and self.now > each.late_at for each in witnesses)
-        is_doubtful |= is_fast and not hearing.has_live_server(facts, witnesses)
-        if self.now < due or (is_doubtful and not _is_silent(job)):
+        is_doubtful |= is_fast and not _is_silent(job) and not hearing.has_live_server(facts, witnesses)
+        if self.now < due or is_doubtful:
             self.checks.append(max(due, self.now + RECHECK_SECONDS))
         return self.now >= due and not is_doubtful
 
