@@ -113,9 +113,7 @@ class FailoverLaws(Laws):
             if isinstance(bundle, Bundle) and (active := bundle.status.active) and self._is_automatic(bundle):
                 entries = self._vital(bundle)
                 is_down = any(self._is_down(bundle, active.role, entry) for entry in entries)
-                if is_down and self._is_fit(bundle, other_role(active.role)) and self.world.scheduler.now > (
-                    (active.unfit_since or 0.0) + 61
-                ):
+                if is_down and self._is_fit(bundle, other_role(active.role)):
                     yield f"the {active.role} replica of {bundle.ref} stays active, but only the standby is fit"
 
     # Switches

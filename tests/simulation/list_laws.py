@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.proxies import CONFIG
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.failover_laws import active_role
 from tests.simulation.machine import READY_LIST, Process
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 RELOAD_TIMEOUT_SECONDS = 10.0 - 0.002
+ENDPOINT = re.compile(r"10\.0\.0\.[0-9]+:[0-9]+")
 
 
 class ListLaws:
@@ -44,7 +47,9 @@ class ListLaws:
             return
         if self._world.watcher.disruptions.is_demoted(job, instance):
             return
-        for user, listed in self._lists():
+        if job.spec.address:
+            self._check_address_has_left(job, process)
+        for user, listed in (*self._lists(), *self._tables()):
             if not _is_listed_by(job, user):
                 continue
             if self._address(process) not in listed:
@@ -55,6 +60,17 @@ class ListLaws:
                 self._world.counts["stops of an instance in a fallback list"] += 1
             elif self._ready_addresses(user) and not self._world.watcher.drains.evicts(command.target):
                 self._world.fail(f"{job.ref} issues {command.description}, but {user.ref} still lists it: {listed}")
+
+    def _check_address_has_left(self, job: Job, process: Process) -> None:
+        """An instance is not stopped while its node holds the address that another node's ready job should have."""
+        watcher, node, now = self._world.watcher, self._world.node(process.facts.node), self._world.scheduler.now
+        role = active_role(watcher.owners.get(job.owner or ""))
+        others = (each for each in watcher.jobs.values() if each.spec.address and each.spec.role == role)
+        has_successor = any(ready_instance(each) and each.status.node != node.name for each in others)
+        is_excused = now - self._withdrawn_at.get(process.facts.id, now) >= RELOAD_TIMEOUT_SECONDS
+        is_excused |= watcher.drains.evicts(node.name) or node.connected_for() < 1 or not node.link.open
+        if has_successor and node.ranks.held and process.facts.id in node.ranks.granted.instances and not is_excused:
+            self._world.fail(f"{process.facts.id} of {job.ref} is stopped while {node.name} still holds its address")
 
     def leftovers(self) -> Iterator[str]:
         """Ready lists match readiness."""
@@ -70,6 +86,13 @@ class ListLaws:
             if process is not None and process.running and not job.deleting:
                 yield job, (process.file(READY_LIST) or "").split()
 
+    def _tables(self) -> Iterator[tuple[Job, list[str]]]:
+        """Yield each ready proxy of the edge, with the addresses in its configuration."""
+        for job in self._world.watcher.jobs.values():
+            process = self._world.find_process(job.status.node, ready_instance(job)) if job.spec.proxy else None
+            if process is not None and process.running and not job.deleting:
+                yield job, ENDPOINT.findall(process.file(CONFIG) or "")
+
     def _ready_addresses(self, user: Job) -> list[str]:
         jobs = (job for job in self._world.watcher.jobs.values() if _is_listed_by(job, user) and not job.deleting)
         owners = self._world.watcher.owners
@@ -83,6 +106,8 @@ class ListLaws:
 
 def _is_listed_by(job: Job, user: Job) -> bool:
     """A list names a job of its own replica, or of either replica of another bundle."""
+    if user.spec.proxy:
+        return job.spec.routed and job.spec.entry == "web"
     bundle, _, entry = (user.spec.files[READY_LIST].each or "").rpartition("/")
     same_replica = (job.owner, job.spec.role) == (user.owner, user.spec.role)
     return job.spec.entry == entry and (job.spec.bundle == bundle if bundle else same_replica)

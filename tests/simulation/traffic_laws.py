@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -23,12 +22,11 @@ from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.failover_laws import active_role
 from tests.simulation.laws import Laws
+from tests.simulation.list_laws import ENDPOINT
 from tests.simulation.machine import Process
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
-
-ENDPOINT = re.compile(r"10\.0\.0\.[0-9]+:[0-9]+")
 
 
 class TrafficLaws(Laws):

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.problems import Problem
+from rmctl.controllers.kinds.bundle.failover import HELD_UNFIT_SECONDS, HOLD_SECONDS
+from rmctl.controllers.workloads.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.failover import Role, SwitchRequest
 from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx
 from tests.simulation import features, stories
+from tests.simulation.disruption_laws import ready_instance
+from tests.simulation.failover_laws import active_role
 from tests.simulation.features import Feature, register
-from tests.simulation.machine import READY_LIST, STATE_FILE
+from tests.simulation.machine import READY_LIST, STATE_FILE, always_exits
 from tests.simulation.mix import BUNDLE, Mix
 from tests.simulation.vrrp import IP
 from tests.support.builders import a_bundle, a_job_entry
@@ -27,6 +33,7 @@ TRAITS: list[Feature] = []
 ACTIONS: list[Feature] = [*features.ACTIONS]
 EDGE, ADDRESS, CONSUMER = Ref("edge", "edge"), Ref("address", "ingest"), Ref("bundle", "consumer", "default")
 HOST = "app.example.com"
+SWITCH_MARGIN_SECONDS = 2.5
 
 
 class TrafficMix(Mix):
@@ -83,6 +90,36 @@ def failover(mix: Mix) -> None:
 @register(TRAITS, 0.4, requires=("failover",))
 def restart_on_demotion(mix: Mix) -> None:
     mix.web["onDemotion"] = "restart"
+
+
+@register(TRAITS, 0.4, requires=("failover",), excludes=("final_drain",))
+def final_failover(mix: Mix) -> None:
+    mix.finale = partial(_lose_the_active_replica, mix)
+
+
+def _lose_the_active_replica(mix: Mix) -> None:
+    """In a healthy fleet, the standby takes over promptly, and gets the address although the old holder is cut off."""
+    world = mix.world
+    bundle = next(owner for owner in world.watcher.owners.values() if owner.ref == BUNDLE)
+    jobs = [job for job in world.watcher.jobs.values() if job.owner == bundle.uid and is_service(job.spec)]
+    if not isinstance(bundle, Bundle) or bundle.spec.failover is None or (active := bundle.status.active) is None:
+        return
+    lost = {job.status.node or "" for job in jobs if (job.spec.role, job.spec.entry) == (active.role, "web")}
+    standby = {job.status.node for job in jobs if job.spec.role != active.role}
+    is_steady = all(ready_instance(job) and not always_exits(job.spec) and not job.status.deferred for job in jobs)
+    if not is_steady or lost & standby or "address" in mix.traits:
+        return
+    is_held = active.reason != "Initial" and world.scheduler.now < active.since + HOLD_SECONDS
+    heal = _cut_off(mix, sorted(lost))
+    world.counts["final failovers"] += 1
+    world.scheduler.sleep(bundle.spec.failover.after_seconds + HELD_UNFIT_SECONDS * is_held + SWITCH_MARGIN_SECONDS)
+    if active_role(world.watcher.owners[bundle.uid]) == active.role:
+        world.fail(f"{BUNDLE} has not switched, although {sorted(lost)} are cut off")
+    world.scheduler.sleep(SWITCH_MARGIN_SECONDS)
+    holders = [node.ranks.value for node in world.nodes if node.ranks.held and node.name in standby]
+    if "job_address" in mix.traits and max(holders, default=0) <= max(world.node(name).ranks.value for name in lost):
+        world.fail(f"{ADDRESS} is not held by the new active replica with a rank above those of {sorted(lost)}")
+    heal()
 
 
 @register(TRAITS, 0.5)
@@ -179,19 +216,28 @@ def restart_agent(mix: Mix) -> None:
 
 @register(ACTIONS, 5)
 def isolate(mix: Mix) -> None:
-    """Cut a node off from the server and from the LAN."""
-    node, lan = mix.pick(*mix.world.nodes), mix.world.lan
+    running = mix.pick_process(entry=mix.pick("web", "web", None))
+    node = mix.pick(*mix.world.nodes).name if running is None else running[0].name
+    mix.later(_cut_off(mix, [node]), seconds=mix.pick(1.0, 3.0, 6.0, 12.0))
+
+
+def _cut_off(mix: Mix, names: list[str]) -> Callable[[], None]:
+    """Cut these nodes off from the server and from the LAN. Returns the function that heals them."""
+    world = mix.world
 
     def heal() -> None:
-        node.link.restore()
-        lan.isolated.discard(node.name)
-        lan.call_election()
+        for name in names:
+            world.node(name).link.restore()
+        world.lan.isolated.difference_update(names)
+        world.lan.call_election()
+        world.disturb()
 
-    node.link.cut()
-    lan.isolated.add(node.name)
-    lan.call_election()
-    mix.world.disturb()
-    mix.later(heal, seconds=mix.pick(1.0, 3.0, 6.0, 12.0))
+    for name in names:
+        world.node(name).link.cut()
+    world.lan.isolated.update(names)
+    world.lan.call_election()
+    world.disturb()
+    return heal
 
 
 @register(ACTIONS, 3)
