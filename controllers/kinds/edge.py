@@ -54,6 +54,7 @@ class EdgeController:
             *(
                 Apply(Ref("node-service", name), document, {EDGE_LABEL: resource.name})
                 for name, document in desired.items()
+                if name not in view.services or view.services[name].document != document
             ),
             *(Delete(each.ref) for name, each in view.services.items() if name not in desired and not each.deleting),
         )
