@@ -37,8 +37,6 @@ NAMESPACED = (
     "webhooks",
     "alerts",
     "volumes",
-    "edges",
-    "addresses",
     "routes",
 )
 

@@ -30,7 +30,7 @@ mounts = write([JobFile("a", "old"), JobFile("/a", "old")], directories, Path)
 errors = []
 for path in ("a", "/a"):
     try:
-        rewrite([JobFile(path, "x" * 70000)], directories)
+        rewrite([JobFile(path, "x" * 70000)], directories, print, is_container=False)
     except OSError as error:
         errors.append(error.strerror)
 print(errors, (disk / "jobs" / "j" / "a").read_text(), Path(mounts["/a"]).read_text())
@@ -64,7 +64,7 @@ def test_files_are_written_and_replaced_by_later_versions(directories: FileLocat
     write([JobFile("a", "")], directories, no_memory)
     assert tree(directories) == {"a": "", "own": "of the job"}
     rewrite([JobFile("a", "4"), JobFile("d", "5")], directories, pytest.fail, is_container=False)
-    rewrite([JobFile("a", "4")], directories)
+    rewrite([JobFile("a", "4")], directories, pytest.fail, is_container=False)
     assert tree(directories) == {"a": "4", "own": "of the job"}
 
 

@@ -57,7 +57,7 @@ CHANGES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
         {"cron": "0 3 * * *", "wakes": ENQUEUED_KEYS},
         {"cron": "0 4 * * *", "timeZone": "UTC", "wakes": ENQUEUED_KEYS},
     ),
-    "address": ({"ip": "192.0.2.10"}, {"ip": "192.0.2.11"}),
+    "address": ({"ip": "192.0.2.10"}, {"ip": "192.0.2.10", "project": "tv"}),
     "edge": ({"nodes": "edge=yes"}, {"nodes": "", "httpsPort": 8443}),
     "volume": ({"movable": False}, {"movable": True}),
     "webhook": (
