@@ -6,15 +6,23 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
+from ruamel.yaml import YAML
 
+from tests.architecture.tree import ROOT
+from tests.support import database_site
 from tests.support import traffic_scenarios as scenarios
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.container_nodes import IMAGE, NETWORK_PROGRAMS, a_container_node
+from tests.support.fleet import Fleet
 from tests.support.lan import SUBNET, Lan, a_lan
 from tests.support.traffic_clients import ECHO, FLOATING, Datagrams, a_channel, a_site, in_background
 from tests.support.traffic_scenarios import FRONT, HOST, OWN, active, active_job, document
@@ -58,7 +66,7 @@ def test_a_site_keeps_serving_through_renewals_route_changes_and_a_rollout(lan: 
     assert (f"x-forwarded-for: {SUBNET}.1\n" in headers, "1.2.3.4" in headers) == (True, False)
     lan.wait("route/7000-tcp", "Serving")
     with closing(lan.connect(a, APP)) as upgraded, lan.socket() as forwarded:
-        upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a2V5"
+        upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: " + "A" * 22 + "=="
         upgraded.sock.sendall(f"GET / HTTP/1.1\r\nHost: {APP}\r\n{upgrade}\r\n\r\n".encode())
         assert upgraded.sock.recv(4096).startswith(b"HTTP/1.1 101")
         forwarded.connect((b, 7000))
@@ -268,3 +276,65 @@ def test_a_containers_only_agent_runs_the_proxies_and_restarts_a_killed_one(lan:
         "shop",
         "tcp",
     ]
+
+
+@pytest.mark.night
+@pytest.mark.needs(*NETWORK_PROGRAMS, "postgres")
+def test_containers_have_routes_and_addresses_and_the_web_app_example_runs(lan: Lan) -> None:
+    machine = lan.add_machine("a")
+    with a_container_node(machine.ip, enter=machine.enter) as engine, ExitStack() as jobs:
+        jobs.callback(Fleet.end, lan)  # while the engine is still there to stop them
+        engine.podman("load", stdin=database_site.image_archive())
+        lan.join("a", "edge=yes", addresses=(FLOATING,), flags=("--engine", f"unix:{engine.socket}", "--share=/usr"))
+        lan.apply("address", "ingest", {"ip": FLOATING})
+        acme = lan.start_pebble(**dict.fromkeys((APP, HOST), machine.ip))
+        lan.apply("edge", "edge", {"nodes": "edge=yes", "acme": acme})
+        httpd = ["sh", "-c", "echo hello > /index.html; exec httpd -f -h /"]
+        service = {"image": IMAGE, "command": httpd, "ports": ["8500:80"], "labels": {"rmctl.host": HOST}}
+        lan.ok("apply", "-f", "-", "--wait", stdin=json.dumps({"name": "blog", "services": {"web": service}}))
+        lan.wait(f"route/{HOST}", "Serving")
+        assert lan.fetch(machine.ip, HOST)[:2] == (200, "hello\n")
+
+        job = a_job_entry(
+            image=IMAGE, command=httpd, address="ingest", requirements={"requiredHostPorts": ["8600:80/tcp"]}
+        )
+        lan.apply("bundle", "floating", a_bundle(job, pool="default"), "--wait")
+        lan.wait("address/ingest", "Held")
+        assert get(lan, f"{FLOATING}:8600", "/")[:2] == (200, "hello\n")
+
+        manifest = Path(shutil.copytree(ROOT / "examples/14-web-app", lan.directory / "app")) / "app.yaml"
+        bundle = YAML(typ="safe").load(manifest)
+        start = "initdb -NU postgres; echo host all all all trust > /data/pg_hba.conf; exec postgres -h '*' -k /tmp"
+        volumes = {"/data": "pg", "/usr": "/usr:ro"}  # the machine's PostgreSQL stands in for the public image
+        database = {"image": database_site.IMAGE, "command": ["sh", "-c", start], "container": {"volumes": volumes}}
+        bundle["spec"]["jobs"][0] |= database
+        manifest.write_text(json.dumps(bundle))
+        lan.ok("secret", "set", "visits", "password", stdin="not-checked")
+        lan.ok("apply", "-f", str(manifest), "--wait")
+        lan.wait(f"route/{APP}", "Serving")
+        assert [lan.fetch(machine.ip, APP)[1] for _ in range(2)] == ["You are visitor 1\n", "You are visitor 2\n"]
+
+
+@pytest.mark.night
+def test_a_renewed_secret_reloads_its_job(lan: Lan) -> None:
+    lan.join("a")
+    pids = set()
+    for revision in ("first", "second"):
+        lan.ok("secret", "set", "tls", "key", stdin=revision)
+        file = {"secret": "tls", "key": "key", "revision": revision, "mask": False, "reload": True}
+        command = ["sh", "-c", "trap 'cat key; echo' HUP; while true; do sleep 0.1; done"]
+        job = a_job_entry(command=command, files={"key": file}, reloadSignal="HUP")
+        lan.apply("bundle", "own", a_bundle(job, pool="default"), "--wait")
+        pids.add(lan.get("job/own/primary/web")["status"]["pid"])
+    assert ("second" in lan.ok("logs", "own/web"), len(pids)) == (True, 1)
+
+
+@pytest.mark.parametrize(
+    ("ip", "text"),
+    [("192.0.2.10", f"its networks are {SUBNET}.0/24"), (f"{SUBNET}.1", "own address"), (f"{SUBNET}.255", "broadcast")],
+)
+@pytest.mark.night
+def test_an_address_that_the_machine_cannot_hold_is_refused(lan: Lan, ip: str, text: str) -> None:
+    with lan.on(lan.hub):
+        result = lan.rmctl("node", "address", ip)
+    assert (result.code, text in result.err, "rmctl" in lan.hub.run("ls /run")) == (2, True, False)

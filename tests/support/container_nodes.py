@@ -33,7 +33,7 @@ for directory in /run/containers /run/netns /var/lib/cni; do
     mkdir -p $directory
     mount -t tmpfs tmpfs $directory
 done
-mount --bind resolv.conf /etc/resolv.conf
+mount --bind $TMPDIR/resolv.conf /etc/resolv.conf
 exec podman system service --time 0 unix://{socket}
 """
 
@@ -81,8 +81,10 @@ class ContainerNode:
 
 
 @contextmanager
-def a_container_node(address: str = "192.0.2.1", backend: str = "netavark") -> Iterator[ContainerNode]:
-    """`backend` is Podman's network backend. `cni` has no DNS."""
+def a_container_node(
+    address: str = "192.0.2.1", backend: str = "netavark", enter: Sequence[str] = ("unshare", "--net")
+) -> Iterator[ContainerNode]:
+    """`backend` is Podman's network backend; `cni` has no DNS. `enter` chooses the network namespace."""
     with tempfile.TemporaryDirectory(prefix="rmctl-node-") as name:
         directory = Path(name)
         socket = directory / "engine.sock"
@@ -96,7 +98,7 @@ def a_container_node(address: str = "192.0.2.1", backend: str = "netavark") -> I
             "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
             "TMPDIR": name,
         }
-        command = ["unshare", "--net", "--mount", "sh", "-ec", SET_UP.format(address=address, socket=socket)]
+        command = [*enter, "unshare", "--mount", "sh", "-ec", SET_UP.format(address=address, socket=socket)]
         with running_process(command, environment, directory / "engine.log") as process:
             wait_for_engine(process, socket)
             # Copying files can leave the engine's main thread in a container's mount namespace, so this pins its own.

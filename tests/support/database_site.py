@@ -47,7 +47,7 @@ class DatabaseSite(ContainerFleet):
             self.hosts[name] = self._engines.enter_context(
                 a_rootless_node() if os.geteuid() else a_container_node(f"192.0.2.{len(self.hosts) + 1}")
             )
-            self.hosts[name].podman("load", stdin=_image_archive())
+            self.hosts[name].podman("load", stdin=image_archive())
         self.agent(name, *self.flags, host=self.hosts[name])
 
     def cut_off(self, name: str) -> None:
@@ -162,7 +162,7 @@ def a_database_site() -> Iterator[DatabaseSite]:
 
 
 @cache
-def _image_archive() -> bytes:
+def image_archive() -> bytes:
     files = {
         "bin/busybox": Path("/bin/busybox").read_bytes(),
         "etc/passwd": b"postgres:x:999:999::/tmp:/bin/sh\n",

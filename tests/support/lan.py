@@ -107,7 +107,7 @@ class Lan(Fleet):
         return machine
 
     def join(self, name: str, *labels: str, addresses: tuple[str, ...] = (), flags: tuple[str, ...] = ()) -> Machine:
-        machine = self.add_machine(name)
+        machine = self.machines.get(name) or self.add_machine(name)
         for ip in addresses:
             self.set_up_address(name, ip)
         token = self.ok("node", "token", name, *(f"--label={label}" for label in labels)).strip()
@@ -183,7 +183,8 @@ class Lan(Fleet):
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         try:
             stream.settimeout(timeout)
-            stream.connect((ip, 443 if host else 80))
+            ip, _, port = ip.partition(":")
+            stream.connect((ip, int(port or (443 if host else 80))))
             connection.sock, connection.auto_open = (
                 context.wrap_socket(stream, server_hostname=host) if host else stream,
                 0,
