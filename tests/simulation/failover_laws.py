@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from rmctl.resources import conditions
@@ -153,7 +154,7 @@ class FailoverLaws(Laws):
         is_stalled = world.stalled_until > now - REACTION_SECONDS
         since = now - REACTION_SECONDS - MAX_STALL_SECONDS * is_stalled
         arrivals = [(booted_at, 0.0), *(each for each in node.arrivals if each[0] > booted_at), (now, 0.0)]
-        for (began, pace), (ended, _) in zip(arrivals, arrivals[1:], strict=False):
+        for (began, pace), (ended, _) in pairwise(arrivals):
             limit = 4 * pace * MIN_GAP_SHARE if pace else world.silent_seconds - REACTION_SECONDS
             if ended > since and ended - began >= limit:
                 return True

@@ -82,7 +82,9 @@ class ListLaws:
     def _lists(self) -> Iterator[tuple[Job, list[str]]]:
         """Yield each ready job that has a list, with the addresses in its instance's file."""
         for job in self._world.watcher.jobs.values():
-            process = self._world.find_process(job.status.node, ready_instance(job)) if READY_LIST in job.spec.files else None
+            process = (
+                self._world.find_process(job.status.node, ready_instance(job)) if READY_LIST in job.spec.files else None
+            )
             if process is not None and process.running and not job.deleting:
                 yield job, (process.file(READY_LIST) or "").split()
 
