@@ -250,7 +250,6 @@ def _is_silent(job: Job) -> bool:
 
 def _is_still_running(job: Job) -> bool:
     """A restart for new addresses does not count as an exit, so that it cannot follow a switch with another."""
-    permit = job.status.disruption
-    return (job.status.phase == "running" and job.status.ready_at is not None) or (
-        permit is not None and permit.cause == "addresses"
-    )
+    status, permit = job.status, job.status.disruption
+    is_running = status.phase == "running" and (status.ready_at is not None or status.last_exit is None)
+    return is_running or (permit is not None and permit.cause == "addresses")
