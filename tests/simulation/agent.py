@@ -521,7 +521,8 @@ class SimAgent:
         process = self.machine.processes.get(command.instance)
         if process is None or not process.running:
             return Rejected("this instance does not run here", NOT_RUNNING)
-        if any(file.path == CONFIG_FILE and file.text == REFUSED_TEXT for file in command.files):
+        is_refused = any(file.path == CONFIG_FILE and file.text == REFUSED_TEXT for file in command.files)
+        if is_refused and process.file(CONFIG_FILE) != REFUSED_TEXT:
             return Rejected(f"cannot write {CONFIG_FILE}", UNSUPPORTED)
         process.command = replace(process.command, files=command.files)
         self.world.files_written(process)

@@ -117,7 +117,8 @@ def _lose_the_active_replica(mix: Mix) -> None:
         world.fail(f"{BUNDLE} has not switched, although {sorted(lost)} are cut off")
     world.scheduler.sleep(SWITCH_MARGIN_SECONDS)
     holders = [node.ranks.value for node in world.nodes if node.ranks.held and node.name in standby]
-    if "job_address" in mix.traits and max(holders, default=0) <= max(world.node(name).ranks.value for name in lost):
+    has_address = any(entry.address for entry in bundle.spec.jobs)  # an undo may have removed it
+    if has_address and max(holders, default=0) <= max(world.node(name).ranks.value for name in lost):
         world.fail(f"{ADDRESS} is not held by the new active replica with a rank above those of {sorted(lost)}")
     heal()
 
