@@ -17,7 +17,7 @@ from anyio import to_thread
 
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.start_request import Applied, Deferred, Outcome
-from rmctl.resources.records.floating import Rank, check_ip
+from rmctl.resources.records.floating import Rank, check_ip, pid_file
 
 POLL_SECONDS = 0.1
 IDLE_POLL_SECONDS = 2.0
@@ -72,7 +72,15 @@ class Ranks:
                 with suppress(ValueError):
                     ips += [check_ip(path.name)] if os.access(path, os.W_OK) else []
         local = {each.address for addresses in psutil.net_if_addrs().values() for each in addresses} if ips else ()
-        return tuple(replace(self._granted.get(ip) or Rank(ip), held=ip in local) for ip in ips)
+        return tuple(
+            replace(self._granted.get(ip) or Rank(ip), held=ip in local, stopped=self._is_stopped(ip)) for ip in ips
+        )
+
+    def _is_stopped(self, ip: str) -> bool:
+        try:
+            return not psutil.pid_exists(int(pid_file(ip, self._directory).read_text()))
+        except (OSError, ValueError) as error:
+            return isinstance(error, FileNotFoundError)
 
 
 def _write(path: Path, rank: int) -> None:

@@ -3053,10 +3053,13 @@ class Rank(_message.Message):
     RANK_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
     ip: _builtins.str
     rank: _builtins.int
     held: _builtins.bool
     """In a report: the address is on one of the node's interfaces."""
+    stopped: _builtins.bool
+    """In a report: the address's keepalived is not running."""
     @_builtins.property
     def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -3066,10 +3069,11 @@ class Rank(_message.Message):
         rank: _builtins.int = ...,
         instances: _abc.Iterable[_builtins.str] | None = ...,
         held: _builtins.bool = ...,
+        stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "instances", b"instances", "ip", b"ip", "rank", b"rank"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "instances", b"instances", "ip", b"ip", "rank", b"rank", "stopped", b"stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -235,8 +235,8 @@ def _finite(field: str, value: float) -> float:
 
 def rank_from_wire(message: wire.Rank) -> Rank:
     rank = min(max(message.rank, 0), MAX_RANK)
-    return Rank(message.ip[:MAX_STRING_LENGTH], rank, tuple(message.instances), message.held)
+    return Rank(message.ip[:MAX_STRING_LENGTH], rank, tuple(message.instances), message.held, message.stopped)
 
 
 def rank_to_wire(rank: Rank) -> wire.Rank:
-    return wire.Rank(ip=rank.ip, rank=rank.rank, instances=rank.instances, held=rank.held)
+    return wire.Rank(ip=rank.ip, rank=rank.rank, instances=rank.instances, held=rank.held, stopped=rank.stopped)

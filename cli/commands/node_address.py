@@ -16,7 +16,7 @@ import typer
 
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info
-from rmctl.resources.records.floating import RANK_DIRECTORY, check_ip, unit_name
+from rmctl.resources.records.floating import RANK_DIRECTORY, check_ip, pid_file, unit_name
 
 AGENT_USER = "rmctl-agent"
 CONFIGS = Path("/etc/rmctl/addresses")
@@ -114,7 +114,7 @@ def address(
     _write(candidate := config.with_suffix(".new"), text)
     _run(keepalived, "--config-test", "--use-file", str(candidate))
     candidate.replace(config)
-    pid_files = "--pid /run/rmctl-address-%i.pid --vrrp_pid /run/rmctl-address-%i.vrrp.pid"
+    pid_files = f"--pid {pid_file('%i')} --vrrp_pid {pid_file('%i.vrrp')}"
     command = f"{keepalived} --dont-fork --log-console --vrrp --use-file {CONFIGS}/%i.conf {pid_files}"
     _write(Path("/etc/systemd/system") / unit_name(""), UNIT.format(command=command))
     _write(tmpfiles, f"d {RANK_DIRECTORY} 0755 root root\nf {rank_file} 0644 {owner.pw_uid} {owner.pw_gid} - 0\n")

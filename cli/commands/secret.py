@@ -46,6 +46,8 @@ def set_(
     out(safe(f"secret/{name} {key} {response.get('outcome')}"))
     if len(value) < MIN_MASKED_CHARACTERS:
         warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
+    if key in ("tls.crt", "tls.key"):
+        print_info(f"Routes with certificate: {{secret: {name}}} use it as soon as tls.crt and tls.key match")
     print_info(f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
     return 0
 

@@ -31,8 +31,12 @@ def list_claims(tx: Tx) -> Mapping[Claim, Sequence[Ref]]:
 
 
 def enqueue_addresses(tx: Tx) -> None:
-    for ref in listing.list_refs(tx, "address"):
-        queue.enqueue(tx, ref)
+    """Enqueue every address, and its bundle, whose fitness depends on keepalived."""
+    for address in resources.list_all(tx, "address"):
+        queue.enqueue(tx, address.ref)
+        kind, _, name = address.status.user.partition("/")
+        if kind == "bundle" and resources.contains(tx, user := Ref(kind, name, address.spec.project)):
+            queue.enqueue(tx, user)
 
 
 def find_edge(reader: Reader) -> Edge | None:

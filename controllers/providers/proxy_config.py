@@ -23,6 +23,7 @@ CERTIFICATES = "certificates"
 HAPROXY = """\
 global
     hard-stop-after 24h
+    tune.bufsize 65536
     ssl-default-bind-options ssl-min-ver TLSv1.2
 
 defaults
@@ -46,6 +47,7 @@ frontend outer
     http-request set-header X-Forwarded-For %[src]
     http-request set-header X-Real-IP %[src]
     http-request set-header X-Forwarded-Host %[req.hdr(host)]
+    http-request set-header X-Forwarded-Port %[dst_port]
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
     default_backend hop
 

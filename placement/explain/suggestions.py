@@ -42,6 +42,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.ports import find_conflict
 from rmctl.resources.quantities import format_milli
+from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
 from rmctl.resources.selectors import ANYTHING, Selector
 
 MAX_SUGGESTIONS = 5
@@ -331,7 +332,7 @@ def _label_text(key: str, value: str) -> str:
         return key.removeprefix(CAPABILITY_PREFIX)
     if key.startswith(PERMISSION_PREFIX):
         return f"--allow {key.removeprefix(PERMISSION_PREFIX)}"
-    if key == driver_label(CONTAINER):
+    if key == driver_label(CONTAINER) or key.startswith(driver_label(ADDRESS_DRIVER_PREFIX)):
         return label_text(key, value)
     return f"{key}={value}" if value else key
 

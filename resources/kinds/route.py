@@ -28,7 +28,11 @@ def check_host(value: str) -> str:
     is_valid = value.isascii() and all(LABEL.fullmatch(label) and len(label) <= MAX_LABEL for label in labels)
     if is_valid and len(labels) > 1 and len(host) <= MAX_SUBDOMAIN and not labels[-1].isdecimal():
         return host
-    hint = "without a scheme, port, path or wildcard" if value.isascii() else "in its ASCII form (xn--)"
+    hint = (
+        "with only letters, digits, hyphens and dots, and not an IP address"
+        if value.isascii()
+        else "in its ASCII form (xn--)"
+    )
     raise ValueError(f"{quoted(value)} must be a host name such as app.example.com, {hint}")
 
 

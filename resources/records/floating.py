@@ -22,6 +22,8 @@ class Rank:
     instances: tuple[str, ...] = ()
     held: bool = False
     """In a report, whether the address is on one of the node's interfaces."""
+    stopped: bool = False
+    """In a report, whether the address's keepalived is not running."""
 
 
 def check_ip(text: str) -> str:
@@ -42,3 +44,7 @@ def address_driver(ip: str) -> str:
 
 def unit_name(ip: str) -> str:
     return f"rmctl-address@{ip}.service"
+
+
+def pid_file(ip: str, ranks: Path = RANK_DIRECTORY) -> Path:
+    return ranks.with_name(f"rmctl-address-{ip}.pid")

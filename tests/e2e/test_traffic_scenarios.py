@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import signal
 import time
@@ -24,7 +25,16 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.container_nodes import IMAGE, NETWORK_PROGRAMS, a_container_node
 from tests.support.fleet import Fleet
 from tests.support.lan import SUBNET, Lan, a_lan
-from tests.support.traffic_clients import ECHO, FLOATING, Datagrams, a_channel, a_site, in_background
+from tests.support.traffic_clients import (
+    ECHO,
+    FLOATING,
+    TWO_NODES,
+    Datagrams,
+    Requests,
+    a_channel,
+    a_site,
+    in_background,
+)
 from tests.support.traffic_scenarios import FRONT, HOST, OWN, active, active_job, document
 from tests.support.waiting import until
 
@@ -338,3 +348,36 @@ def test_an_address_that_the_machine_cannot_hold_is_refused(lan: Lan, ip: str, t
     with lan.on(lan.hub):
         result = lan.rmctl("node", "address", ip)
     assert (result.code, text in result.err, "rmctl" in lan.hub.run("ls /run")) == (2, True, False)
+
+
+@pytest.mark.night
+def test_a_replica_without_keepalived_is_unfit(lan: Lan) -> None:
+    join(lan, "ab", FLOATING)
+    scenarios.start_channel(lan)
+    scenarios.await_standby(lan)
+    node = active_job(lan)["node"]
+    pid = lan.machines[node].run(f"setpriv --reuid nobody cat /run/rmctl-address-{FLOATING}.pid")
+    os.kill(int(pid), signal.SIGTERM)
+    until(lambda: lan.holders(FLOATING), lambda names: len(names) == 1 and names != [node])
+    assert active(lan)["standbyProblem"].startswith(f"keepalived is not running on {node}")
+    assert lan.rmctl("switch", "news", "--to", "primary").code == 3
+    assert "systemctl start" in lan.wait("address/ingest", "Held")
+    lan.set_up_address(node, FLOATING)
+    scenarios.await_standby(lan)
+
+
+@pytest.mark.night
+def test_a_demoted_job_leaves_its_route_before_it_restarts(lan: Lan) -> None:
+    join(lan, "ab")
+    lan.apply("edge", "edge", {"nodes": "edge=yes"})
+    lan.set_certificate("lan", HOST)
+    lan.apply("bundle", "news", a_site(OWN, bundle={"resiliencePolicy": TWO_NODES}, onDemotion="restart"), "--wait")
+    lan.wait(f"route/{HOST}", "Serving")
+    client = Requests(lan, lan.machines["a"].ip, HOST)
+    with in_background(client.run):
+        for role in ("backup", "primary") * 2:
+            scenarios.await_standby(lan)
+            demoted = active(lan)["role"], active_job(lan, job="web")["pid"]
+            lan.ok("switch", "news", "--to", role)
+            until(lambda job=demoted: lan.get(f"job/news/{job[0]}/web")["status"].get("pid") != job[1])
+    assert (client.failures, len(set(client.bodies))) == ([], 2)

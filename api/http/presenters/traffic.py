@@ -9,7 +9,7 @@ from rmctl.api.http.presenters.report import Fact, Section
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.address import Address
-from rmctl.resources.kinds.edge import Edge
+from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources
@@ -37,7 +37,7 @@ class RoutePresenter(Presenter[Route]):
         )
         yield Fact("Edge nodes", joined(*route.status.edges) or "none")
         if (certificate := route.status.certificate) is not None:
-            renewal = "" if certificate.source else f"renewed from {rfc3339(int(certificate.renew_at))}"
+            renewal = "" if certificate.source else f"due for renewal at {rfc3339(int(certificate.renew_at))}"
             yield Fact(
                 "Certificate",
                 joined(f"from {certificate.issuer}", f"valid until {rfc3339(certificate.not_after)}", renewal),
@@ -52,6 +52,7 @@ class RoutePresenter(Presenter[Route]):
         steps = {
             "NoBackend": command("why", Ref("bundle", route.spec.bundle, route.project)),
             "NoEdge": "rmctl get edges",
+            "Serving": f"rmctl logs {service_name(route.spec.proxy)}/{next(iter(route.status.edges), '')}",
         }
         return Findings([], tuple(filter(None, [steps.get(self.ready.reason)])))
 
@@ -71,7 +72,7 @@ class AddressPresenter(Presenter[Address]):
         yield Fact("Used by", status.user or f"nothing; available to project {spec.project} and the edge")
         yield from (Fact("Holder", node, Ref("node", node)) for node in status.holders)
         if status.ranks:
-            yield Fact("Ranks", joined(*(f"{node} {rank}" for node, rank in status.ranks.items())))
+            yield Fact("VRRP ranks", joined(*(f"{node} {rank}" for node, rank in status.ranks.items())))
 
 
 class EdgePresenter(Presenter[Edge]):

@@ -57,6 +57,10 @@ def _routers(bundle: BundleDraft, job: JobDraft, *, has_traefik: bool) -> Iterat
     for name in traefik.router_names(labels) if has_traefik else ():
         with bundle.reporting():
             yield traefik.read_router(job.service, labels, name)
+    for name in sorted(labels.keys() - converted):
+        if name in (f"{HOST_LABEL}s", "rmctl.hostname", "rmctl.domain", PORT_LABEL):
+            converted.add(name)
+            bundle.warn(labels[name], f"ignored: a route needs the label {HOST_LABEL}")
     if converted:  # replace the warning about all labels with one per label that is still ignored
         service = job.service
         paths = (service["labels"].path, service["label_file"].path, service["deploy"]["labels"].path)

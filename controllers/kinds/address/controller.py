@@ -149,7 +149,11 @@ def _rank(state: State, ip: str, listed: Mapping[str, tuple[str, ...]], view: Ad
     confirmed = {node: report.rank for node, report in view.reports.items() if node in holders and node in listed}
     desired = next_ranks(ip, listed, ranks | confirmed, holders) if view.user else dict.fromkeys(ranks, Rank(ip))
     for node, rank in sorted(desired.items()):
-        if node in view.connected and node not in sent and replace(view.reports.get(node, rank), held=False) != rank:
+        if (
+            node in view.connected
+            and node not in sent
+            and replace(view.reports.get(node, rank), held=False, stopped=False) != rank
+        ):
             request = {"ip": ip, "rank": rank.rank, "instances": list(rank.instances)}
             state, ranks[node] = _send(state, SET_RANK, effects.AGENTS, request, node), max(ranks[node], rank.rank)
     return state.with_status(holders=holders, ranks={node: rank for node, rank in sorted(ranks.items()) if rank})
@@ -207,23 +211,30 @@ def _ready(address: Address, status: AddressStatus, view: AddressView) -> Condit
             f"{ready.status.node} {setup}" if ready else f"{view.user} has no ready job; see {quoted('why', view.user)}"
         )
         return condition("Ready", False, "NoBackend", f"has nowhere to go, because {cause}")
+    stopped = [node for node, report in sorted(view.reports.items()) if report.stopped and node in view.connected]
+    remedy = f"keepalived is not running on {', '.join(stopped)}: run `systemctl start {unit_name(ip or '')}` there"
+    if stopped and (len(holders) != 1 or holders[0] not in listed):
+        return condition(
+            "Ready", False, "Contested" if len(holders) > 1 else "Moving", f"cannot move, because {remedy}"
+        )
     if len(holders) > 1:
-        return condition("Ready", False, "Contested", _describe_contest(address, holders))
+        return condition("Ready", False, "Contested", _describe_contest(holders))
     if holders and holders[0] in listed and not (error and address.spec.aws):
-        return condition("Ready", True, "Held", f"is held by {holders[0]} for {view.user}")
+        return condition(
+            "Ready", True, "Held", f"is held by {holders[0]} for {view.user}" + f"; {remedy}" * bool(stopped)
+        )
     hint = f"; if this lasts, check `systemctl status {unit_name(ip)}` there" if ip else ""
     return condition("Ready", False, "Moving", f"is moving to {' or '.join(listed)}{error or hint}")
 
 
 def _contested(address: Address, status: AddressStatus) -> Condition | None:
     if len(status.holders) > 1:
-        return condition("Contested", True, "Contested", _describe_contest(address, status.holders))
+        return condition("Contested", True, "Contested", _describe_contest(status.holders))
     return find(address.status.conditions, "Contested") and condition(
         "Contested", False, "Held", "has at most one holder"
     )
 
 
-def _describe_contest(address: Address, holders: Sequence[str]) -> str:
-    unit = unit_name(address.spec.ip or "")
-    advice = f"check that {unit} is running on each, and that the network passes VRRP (IP protocol 112)"
-    return f"is held by {' and '.join(holders)}; {advice}"
+def _describe_contest(holders: Sequence[str]) -> str:
+    advice = "one of them is down or cut off, or the network drops VRRP (IP protocol 112)"
+    return f"is reported by {' and '.join(holders)}, whose keepalived cannot hear each other: {advice}"

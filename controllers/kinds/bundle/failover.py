@@ -182,12 +182,16 @@ class _Replicas:
     def _could_serve(self, job: Job) -> bool:
         facts = self._view.hearing.facts.get(job.status.node or "")
         is_overdue = facts is not None and bool(facts.pace_seconds) and self.now >= facts.overdue_at
-        return is_serving(job) and job.spec.active and not is_overdue
+        return is_serving(job) and job.spec.active and not is_overdue and not self._lacks_keepalived(job)
+
+    def _lacks_keepalived(self, job: Job) -> bool:
+        facts = self._view.hearing.facts.get(job.status.node or "")
+        return facts is not None and any(rank.stopped and rank.ip == job.spec.floating_ip for rank in facts.ranks)
 
     def _unfit_entries(self, role: str) -> Iterator[Gap]:
         for entry in sorted(self.vital):
             ready = (job for job in self.jobs(role, entry) if is_serving(job) or _is_silent(job))
-            if all(self._is_overdue(job) for job in ready):
+            if all(self._is_overdue(job) or self._lacks_keepalived(job) for job in ready):
                 yield self._gap(role, entry)
 
     def _lost_entries(self, role: str) -> Iterator[Gap]:
@@ -232,6 +236,8 @@ class _Replicas:
     def _gap(self, role: str, entry: str) -> Gap:
         jobs = self.jobs(role, entry)
         name = job_display_name(jobs[0].name) if len(jobs) == 1 else f"every job of {entry} in the {role} replica"
+        if stranded := next(filter(self._lacks_keepalived, filter(is_serving, jobs)), None):
+            return Gap(entry, "NotReady", f"keepalived is not running on {stranded.status.node}, which runs {name}")
         if unheard := next((job for job in jobs if job.spec.active and (is_serving(job) or _is_silent(job))), None):
             return Gap(
                 entry,

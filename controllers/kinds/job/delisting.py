@@ -57,13 +57,7 @@ def _may_wait(builder: DecisionBuilder, allocation: Allocation, row: Instance) -
         or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
     )
     stop_sent = instances.parse_id(row.id).stop_key in builder.view.effects
-    return (
-        row.state == "ready"
-        and bool(row.ports or builder.view.address)
-        and not evicted
-        and not stop_sent
-        and not (is_demoted(builder.job.spec) and builder.status.active_instance == row.id)
-    )
+    return row.state == "ready" and bool(row.ports or builder.view.address) and not evicted and not stop_sent
 
 
 def _wait(
@@ -75,6 +69,9 @@ def _wait(
     used it are still given time to reload.
     """
     users, now = list(_users_with_alternative(builder, row)), builder.now
+    if is_demoted(builder.job.spec) and builder.status.active_instance == row.id:
+        # It has to close its connections while it still has the address, so it waits only for the edge to confirm.
+        users = [(name, True) for name, is_using in users if is_using and name.startswith("route/")]
     if not users:
         return builder, None
     waiting_for = tuple(sorted({name for name, is_using in users if is_using}))

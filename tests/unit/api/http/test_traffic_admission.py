@@ -89,6 +89,10 @@ def test_a_limited_token_cannot_change_the_edge_or_an_address(server, kind, spec
     assert response.status_code == 403
 
 
+def test_a_routed_process_without_a_probe_gets_a_warning(server):
+    assert "without a readiness probe" in server.apply(to("a.example.com"), dryRun=True).headers["Warning"]
+
+
 def test_a_bundle_without_a_backup_cannot_be_switched(server):
     response = server.client.post(f"{API}/bundles/shop/switch", json={"to": "backup"})
     assert (response.status_code, "resiliencePolicy" in response.text) == (400, True)
