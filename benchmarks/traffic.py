@@ -14,6 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.results import Result
+from rmctl.controllers.kinds.bundle.failover import HOLD_SECONDS
 from tests.support import traffic_scenarios as scenarios
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.lan import Lan, a_certificate, a_lan
@@ -133,6 +134,7 @@ def _stream(lan: Lan, _rounds: int) -> Iterator[Result]:
 
     for name, fault in (("a drain", lambda node: lan.ok("drain", node, "--wait")), ("a node's death", die)):
         scenarios.await_standby(lan)
+        time.sleep(HOLD_SECONDS if fault is die else 0)
         viewer = Viewer(lan, edge.ip)
         with in_background(viewer.run):
             viewer.watch(8)

@@ -18,8 +18,8 @@ from rmctl.store.auth.certificates import KEY, PROJECT
 ENDPOINT = re.compile(r"([A-Za-z0-9][-A-Za-z0-9.]*|\[[0-9a-fA-F:.]+\]):[0-9]+", re.ASCII)
 CERTIFICATES = "certificates"
 
-# An old worker would send an idle client's next request to the old backends. The hop through a socket, without
-# connection reuse, makes every request reach the newest worker.
+# An old worker would send an idle client's next request to the old backends. It passes the request through a socket
+# instead, without connection reuse, so that it reaches the newest worker.
 HAPROXY = """\
 global
     hard-stop-after 24h
@@ -49,7 +49,9 @@ frontend outer
     http-request set-header X-Forwarded-Host %[req.hdr(host)]
     http-request set-header X-Forwarded-Port %[dst_port]
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
-    default_backend hop
+{challenge}
+    use_backend hop if {{ stopping }}
+{routing}
 
 backend hop
     http-reuse never
@@ -59,18 +61,18 @@ backend hop
 
 frontend inner
     bind unix@inner.sock mode 600
-    http-request set-var(txn.host) req.hdr(host),field(1,:),lower,rtrim(.)
-{challenge}
-    use_backend host_%[var(txn.host)]
-    default_backend unknown
+{routing}
 
 backend unknown
     http-request return status 404 content-type text/plain string "no route for this host\\n"
 {backends}"""
+ROUTING = """\
+    use_backend host_%[req.hdr(host),field(1,:),lower,rtrim(.)]
+    default_backend unknown"""
 CHALLENGE = """\
     acl challenge path_reg ^/\\.well-known/acme-challenge/[-_A-Za-z0-9]+$
-    acl plain req.hdr(X-Forwarded-Proto) -m str http
-    http-request return content-type text/plain lf-string "%[path,field(-1,/)].{thumbprint}" if plain challenge"""
+    acl secure ssl_fc
+    http-request return content-type text/plain lf-string "%[path,field(-1,/)].{thumbprint}" if challenge !secure"""
 BACKEND = """
 backend host_{host}
     acl plain req.hdr(X-Forwarded-Proto) -m str http
@@ -115,6 +117,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         http=table["ports"][0],
         https=table["ports"][1],
         certificates=listing.path,
+        routing=ROUTING,
         challenge=CHALLENGE.format(thumbprint=table["thumbprint"]) if table["thumbprint"] else "",
         backends="".join(_backend(table, check_host(host), has_certificate=host in pems) for host in table["routes"]),
     )
