@@ -171,6 +171,10 @@ class JobSpec(Work, Spec):
         return self.job_name.removesuffix(f"-{self.member}") if self.member > 1 else self.job_name
 
     @property
+    def is_demoted(self) -> bool:
+        return self.on_demotion == "restart" and self.is_standby
+
+    @property
     def is_standby(self) -> bool:
         return self.replica is not None and self.replica.state == "standby"
 

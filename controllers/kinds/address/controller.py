@@ -21,6 +21,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.address import Address, AddressStatus, ElasticIp
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import SERVICE, Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -50,6 +51,8 @@ class AddressView:
     reports: Mapping[str, Rank]
     connected: frozenset[str]
     effects: Sequence[EffectRecord]
+    is_closing: bool = False
+    """Whether a demoted job is about to close its connections, for which it still needs the address."""
 
     def listed(self) -> dict[str, tuple[str, ...]]:
         """Return the ready instance on each node that should hold the address. A drained edge node should not."""
@@ -61,6 +64,14 @@ class AddressView:
         }
 
 
+def _is_closing(job: Job, reader: FleetReader) -> bool:
+    """After a failure, the address does not wait, because the job's node may be gone."""
+    if not (job.spec.is_demoted and (job.status.pending_stops or job.status.observed_generation != job.generation)):
+        return False
+    bundle = reader.by_name(Bundle, job.spec.bundle, job.project)
+    return bool(bundle and bundle.status.active and bundle.status.active.reason in ("Planned", "Requested"))
+
+
 def _is_drained(node: Node) -> bool:
     return any(block.reason == DRAINING for block in node.status.no_schedule)
 
@@ -70,7 +81,9 @@ def _addresses_of(tx: Tx, job: Job) -> Sequence[Ref]:
 
 
 def _standing(job: Job) -> object:
-    return is_serving(job), job.status.instance_id, job.status.node, job.spec.replica, job.spec.address, job.deleting
+    spec, status = job.spec, job.status
+    closing = spec.is_demoted and (bool(status.pending_stops), status.observed_generation)
+    return is_serving(job), status.instance_id, status.node, spec.replica, spec.address, job.deleting, closing
 
 
 class AddressController:
@@ -107,8 +120,9 @@ class AddressController:
         facts = list(filter(None, (reader.facts(node.name) for node in nodes)))
         reports = {each.node: rank for each in facts for rank in each.ranks if rank.ip == spec.ip}
         connected = frozenset(each.node for each in facts if each.connected)
+        by_name, records = {node.name: node for node in nodes}, reader.effects(resource.uid)
         return AddressView(
-            user, jobs, {node.name: node for node in nodes}, reports, connected, reader.effects(resource.uid)
+            user, jobs, by_name, reports, connected, records, any(_is_closing(job, reader) for job in jobs)
         )
 
     def decide(self, resource: Address, view: AddressView, facts: Facts) -> Decision:
@@ -148,7 +162,7 @@ def _rank(state: State, ip: str, listed: Mapping[str, tuple[str, ...]], view: Ad
     holders = tuple(node for node, report in sorted(view.reports.items()) if report.held and node in heard)
     confirmed = {node: report.rank for node, report in view.reports.items() if node in holders and node in listed}
     desired = next_ranks(ip, listed, ranks | confirmed, holders) if view.user else dict.fromkeys(ranks, Rank(ip))
-    for node, rank in sorted(desired.items()):
+    for node, rank in () if view.is_closing else sorted(desired.items()):
         if (
             node in view.connected
             and node not in sent

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 
 from rmctl.controllers.kinds.job import instances, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.demotion import is_demoted
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.workloads.disruption import is_serving
@@ -69,7 +68,7 @@ def _wait(
     used it are still given time to reload.
     """
     users, now = list(_users_with_alternative(builder, row)), builder.now
-    if is_demoted(builder.job.spec) and builder.status.active_instance == row.id:
+    if builder.job.spec.is_demoted and builder.status.active_instance == row.id:
         # It has to close its connections while it still has the address, so it waits only for the edge to confirm.
         users = [(name, True) for name, is_using in users if is_using and name.startswith("route/")]
     if not users:

@@ -5,12 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
-from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.records.event import Event
-
-
-def is_demoted(spec: JobSpec) -> bool:
-    return spec.on_demotion == "restart" and spec.is_standby
 
 
 def restart(builder: DecisionBuilder) -> DecisionBuilder:
@@ -31,7 +26,7 @@ def restart(builder: DecisionBuilder) -> DecisionBuilder:
 def wait_for_address(builder: DecisionBuilder, node: str, cite: Event | None) -> DecisionBuilder | None:
     """Hold back the start while a client would reconnect to this node rather than to the active replica."""
     address = builder.view.address
-    if address is None or not is_demoted(builder.job.spec):
+    if address is None or not builder.job.spec.is_demoted:
         return None
     if node not in address.status.holders or set(address.status.listed) <= {node}:
         return None
