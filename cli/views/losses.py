@@ -20,7 +20,8 @@ def loss_lines(loss: Document) -> Iterator[str]:
     if jobs:
         yield from table_lines([("JOB", "BACK AFTER", "ON"), *map(_cells, jobs)])
     else:
-        yield safe(f"no jobs are running on {abridged(loss['nodes'], MAX_NAMED)}")
+        others = " other than node services" if loss.get("traffic") else ""
+        yield safe(f"no jobs{others} are running on {abridged(loss['nodes'], MAX_NAMED)}")
     if traffic := loss.get("traffic"):
         yield from table_lines([("TRAFFIC", "GAP", "TO"), *map(_traffic_cells, traffic)])
     if loss["outages"]:
