@@ -136,7 +136,11 @@ class AgentFacts:
         self._store.write(write)
 
     def pace(self, node: str, seconds: float) -> None:
-        self._store.write(lambda tx: _update_facts(tx, node, pace_seconds=seconds, steady_since=tx.now))
+        def write(tx: Tx) -> None:
+            if (facts := nodes.facts(tx, node)) is not None and facts.pace_seconds != seconds:
+                _update_facts(tx, node, pace_seconds=seconds, steady_since=tx.now)
+
+        self._store.write(write)
 
     def ranks(self, node: str, ranks: tuple[Rank, ...]) -> None:
         self._store.write(lambda tx: _update_facts(tx, node, ranks=ranks))
