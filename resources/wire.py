@@ -90,7 +90,7 @@ def owner_reference(kind: str, name: str, labels: Mapping[str, str], owner: str)
     return {
         "apiVersion": API_VERSION,
         "kind": "edge" if label == EDGE_LABEL else "bundle",
-        "name": labels.get(label) or name.partition(".")[0],
+        "name": (label and labels.get(label)) or name.partition(".")[0],
         "uid": owner,
         "controller": True,
     }

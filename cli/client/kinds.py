@@ -26,6 +26,12 @@ def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:
     return next((kind for kind in kinds if lower in (kind.name, kind.plural, *kind.short)), None)
 
 
+def is_newer_kind(word: str) -> bool:
+    """Return True for the name of a kind that an earlier release accepted as a bundle's name in `BUNDLE/JOB`."""
+    kind = find_kind(word)
+    return kind is not None and kind.name in ("address", "edge", "route", VOLUME.name)
+
+
 def resolve_kind(word: str, client: Client) -> KindName:
     """Like `find_kind`, but also search the server's custom kinds. Raises UnknownKind.
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Self
 
 from rmctl.cli import messages
+from rmctl.cli.client import paths
 from rmctl.cli.client.address import Address, default_address, parse_address
 from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS, Context, find_context
-from rmctl.cli.client.kinds import KindName, resolve_kind
+from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
 from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
@@ -121,7 +123,12 @@ class Session:
         return self.flags.context is not None or (bool(server) and parse_address(str(server)) == self.address)
 
     def kind(self, word: str) -> KindName:
-        return resolve_kind(word, self.client)
+        """Resolve a kind's name. `KIND/JOB`, with a job's wire name, resolves to `job` if that job exists."""
+        kind, _, job = word.partition("/")
+        with suppress(ApiStatusError):
+            if job and self.client.get(f"{paths.collection(JOB, self.project)}/{job}"):
+                return JOB
+        return resolve_kind(kind, self.client)
 
     def now(self) -> float:
         """Return the current Unix time in seconds."""

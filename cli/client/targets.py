@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from rmctl.cli import messages
-from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, VOLUME, KindName, find_kind
+from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, VOLUME, KindName, find_kind, is_newer_kind
 from rmctl.cli.errors import UnknownKind, UsageError
 from rmctl.resources.names import (
     ROLES,
@@ -80,7 +80,8 @@ def named_targets(words: Sequence[str], find: KindResolver) -> list[Target]:
 
 def bundle_or_targets(words: Sequence[str], find: KindResolver) -> list[Target]:
     """Like `named_targets`, but treat a single argument that is not a kind as a bundle name."""
-    bundle = parse_bundle_name(words[0]) if len(words) == 1 and find_kind(words[0]) is None else None
+    is_name = len(words) == 1 and (find_kind(words[0]) is None or is_newer_kind(words[0]))
+    bundle = parse_bundle_name(words[0]) if is_name else None
     return [Target(BUNDLE, bundle)] if bundle else named_targets(words, find)
 
 
@@ -100,6 +101,9 @@ def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
     if not slash or not name:
         raise UsageError(f'"{word}": must be KIND/NAME, like the other arguments')
     try:
+        job = (key or _primary_job_key(word)) if is_newer_kind(kind_word) else None
+        if job is not None and find(f"{kind_word}/{job.wire}") == JOB:
+            return Target(JOB, job.wire)
         kind = find(kind_word)
     except UnknownKind as error:
         key = _primary_job_key(word)
@@ -199,7 +203,7 @@ def _check_kind(word: str, *, bundles: bool = False) -> None:
     """Reject an argument such as `node/x`, which refers to a node rather than to job `x` of a bundle named `node`."""
     head, slash, tail = word.partition("/")
     kind = find_kind(head)
-    if kind in (None, JOB) or not slash or "/" in tail or (kind == BUNDLE and not bundles):
+    if kind in (None, JOB) or is_newer_kind(head) or not slash or "/" in tail or (kind == BUNDLE and not bundles):
         return
     raise UsageError(f"{word} is not a job: expected BUNDLE/ROLE/JOB or BUNDLE/JOB")
 

@@ -381,3 +381,14 @@ def test_a_demoted_job_leaves_its_route_before_it_restarts(lan: Lan) -> None:
             lan.ok("switch", "news", "--to", role)
             until(lambda job=demoted: lan.get(f"job/news/{job[0]}/web")["status"].get("pid") != job[1])
     assert (client.failures, len(set(client.bodies))) == ([], 2)
+
+
+@pytest.mark.night
+def test_a_bundle_may_be_named_like_a_newer_kind(lan: Lan) -> None:
+    lan.join("a")
+    lan.apply("edge", "main", {"nodes": "edge=yes"})
+    lan.apply("bundle", "edge", a_site(), "--wait")
+    names = [lan.get(target)["metadata"]["name"] for target in ("edge/web", "edge/primary/web", "edge/main")]
+    assert names == ["edge.primary.web", "edge.primary.web", "main"]
+    lan.ok("logs", "edge/web")
+    lan.ok("restart", "edge")

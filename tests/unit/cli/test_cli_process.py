@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli import equivalents
+from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.command_table import VERBS, overview
 from rmctl.cli.flags import split
@@ -98,7 +99,8 @@ def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, max_mo
     """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules, and no Typer."""
     for name, items in the_demo().items():
         api.lists(name, *items)
-    api.on("GET /apis/rmctl/v1", Response({"resources": [{"name": name, "kind": name[:-1]} for name in the_demo()]}))
+    served = [{"name": name, "kind": find_kind(name).name} for name in the_demo()]
+    api.on("GET /apis/rmctl/v1", Response({"resources": served}))
     code = (
         "import sys, http.client, json, pathlib, typing, datetime; floor = set(sys.modules); "
         "from rmctl.cli.main import main; "
