@@ -10,6 +10,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.edge import Edge, service_name
+from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources
@@ -49,10 +50,11 @@ class RoutePresenter(Presenter[Route]):
         route, issuance = self.resource, self.resource.status.issuance
         if issuance is not None and issuance.retry_at is not None:
             return Findings([], (command("reconcile", route.ref),))
+        proxy = job_ref(f"{service_name(route.spec.proxy)}/primary/{next(iter(route.status.edges), 'none')}", PROJECT)
         steps = {
             "NoBackend": command("why", Ref("bundle", route.spec.bundle, route.project)),
             "NoEdge": "rmctl get edges",
-            "Serving": f"rmctl logs {service_name(route.spec.proxy)}/{next(iter(route.status.edges), '')}",
+            "Serving": command("logs", proxy),
         }
         return Findings([], tuple(filter(None, [steps.get(self.ready.reason)])))
 
