@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count
 
+import anyio
 import pytest
 
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
@@ -44,6 +45,14 @@ async def ask(world: World, request: CopyRequest) -> str:
     return outcome(await world.send(CopyCommand(f"effect-{next(EFFECTS)}", "f", request)))
 
 
+async def ask_until_decided(world: World, request: CopyRequest) -> str:
+    """Repeat a deferred command, as the server does. The engine may still be removing the copy's last container."""
+    with anyio.fail_after(60):
+        while (result := await ask(world, request)) == "Deferred":
+            await anyio.sleep(0.1)
+    return result
+
+
 async def test_a_copy_that_a_job_has_opened_is_removed_only_by_name_or_once_it_is_sealed(world: World, site: Site):
     copy = CopyRef("opened", "default", "pg", "1")
     agent = await world.agent(engine=f"unix:{site.socket}")
@@ -60,7 +69,8 @@ async def test_a_copy_that_a_job_has_opened_is_removed_only_by_name_or_once_it_i
     replayed = (FillCopy(copy, final=True), RemoveCopy(copy, "unopened"), RemoveCopy(copy, "sealed"))
     assert [await ask(world, request) for request in replayed] == [COPY_OPENED, COPY_OPENED, COPY_NOT_SEALED]
     assert site.podman("volume", "ls", "--quiet").split() == ["opened"]
-    assert [await ask(world, step) for step in (SetCopy(copy, "sealed"), RemoveCopy(copy, "sealed"))] == ["Applied"] * 2
+    steps = (SetCopy(copy, "sealed"), RemoveCopy(copy, "sealed"))
+    assert [await ask_until_decided(world, step) for step in steps] == ["Applied"] * 2
     assert site.podman("volume", "ls", "--quiet") == ""
 
 
