@@ -48,7 +48,7 @@ async def ask(world: World, request: CopyRequest) -> str:
 async def ask_until_decided(world: World, request: CopyRequest) -> str:
     """Repeat a deferred command, as the server does. The engine may still be removing the copy's last container."""
     with anyio.fail_after(60):
-        while (result := await ask(world, request)) == "Deferred":
+        while (result := await ask(world, request)) == "Deferred":  # noqa: ASYNC110 - polls the agent
             await anyio.sleep(0.1)
     return result
 
