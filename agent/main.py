@@ -186,7 +186,7 @@ class Agent:
         self._supervisor.copies.on_change = self._outbox.notify
         self._tools = sorted(find_tools())
         self._tails = LogShipper(self._supervisor, self._outbox)
-        self._ranks = Ranks(settings.rank_directory, settings.data / "ranks.json", self._is_ready)
+        self._ranks = Ranks(settings.data / "ranks.json", self._is_ready)
         self._ranks.on_change = self._outbox.notify
         self._commands = CommandExecutor(
             self._journal, self._supervisor, self._tails, self._images, self._outbox, self._ranks

@@ -17,7 +17,7 @@ from anyio import to_thread
 
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.start_request import Applied, Deferred, Outcome
-from rmctl.resources.records.floating import Rank, check_ip, pid_file
+from rmctl.resources.records.floating import RANK_DIRECTORY, Rank, check_ip, pid_file
 
 POLL_SECONDS = 0.1
 IDLE_POLL_SECONDS = 2.0
@@ -26,8 +26,8 @@ IDLE_POLL_SECONDS = 2.0
 class Ranks:
     """The ranks that the server has granted. They are stored in `record`, so that they outlast a restart."""
 
-    def __init__(self, directory: Path, record: Path, is_ready: Callable[[str], bool]) -> None:
-        self._directory, self._record, self._is_ready = directory, record, is_ready
+    def __init__(self, record: Path, is_ready: Callable[[str], bool]) -> None:
+        self._record, self._is_ready = record, is_ready
         stored = read_json(record) or {}
         self._granted = {ip: Rank(ip, rank, tuple(instances)) for ip, (rank, instances) in stored.items()}
         self._lock = anyio.Lock()
@@ -60,7 +60,7 @@ class Ranks:
         reports = self._read()
         for rank in reports:
             with suppress(OSError):  # the file has just been removed
-                _write(self._directory / rank.ip, rank.rank if any(map(self._is_ready, rank.instances)) else 0)
+                _write(RANK_DIRECTORY / rank.ip, rank.rank if any(map(self._is_ready, rank.instances)) else 0)
         if reports != self.reports:
             self.reports = reports
             self.on_change()
@@ -68,7 +68,7 @@ class Ranks:
     def _read(self) -> tuple[Rank, ...]:
         ips = []
         with suppress(OSError):
-            for path in sorted(self._directory.iterdir()):
+            for path in sorted(RANK_DIRECTORY.iterdir()):
                 with suppress(ValueError):
                     ips += [check_ip(path.name)] if os.access(path, os.W_OK) else []
         local = {each.address for addresses in psutil.net_if_addrs().values() for each in addresses} if ips else ()
@@ -78,7 +78,7 @@ class Ranks:
 
     def _is_stopped(self, ip: str) -> bool:
         try:
-            return not psutil.pid_exists(int(pid_file(ip, self._directory).read_text()))
+            return not psutil.pid_exists(int(pid_file(ip).read_text()))
         except (OSError, ValueError) as error:
             return isinstance(error, FileNotFoundError)
 

@@ -8,7 +8,6 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 from rmctl.agent.containers.addresses import DEFAULT_RANGE
-from rmctl.resources.records.floating import RANK_DIRECTORY
 
 
 @dataclass(frozen=True)
@@ -47,6 +46,5 @@ class AgentSettings:
     """Whether to reject jobs without an image."""
     network_range: IPv4Network = DEFAULT_RANGE
     """The addresses from which each private network gets a /24."""
-    rank_directory: Path = RANK_DIRECTORY
     log_space_mib: int = 2048
     """The total disk space for the logs of all jobs on the node."""

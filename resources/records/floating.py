@@ -46,5 +46,5 @@ def unit_name(ip: str) -> str:
     return f"rmctl-address@{ip}.service"
 
 
-def pid_file(ip: str, ranks: Path = RANK_DIRECTORY) -> Path:
-    return ranks.with_name(f"rmctl-address-{ip}.pid")
+def pid_file(ip: str) -> Path:
+    return RANK_DIRECTORY.with_name(f"rmctl-address-{ip}.pid")

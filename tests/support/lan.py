@@ -56,15 +56,15 @@ class Machine:
 
     def processes(self) -> list[psutil.Process]:
         """Everything in this machine's namespace, which only this test has put there."""
-        own, found = Path(f"/proc/{self.holder.pid}/ns/net").readlink(), []
+        own, processes = Path(f"/proc/{self.holder.pid}/ns/net").readlink(), []
         for process in psutil.process_iter():
             with suppress(OSError):
                 if Path(f"/proc/{process.pid}/ns/net").readlink() == own and process.pid not in (
                     self.holder.pid,
                     os.getpid(),
                 ):
-                    found.append(process)
-        return found
+                    processes.append(process)
+        return processes
 
     def kill_all(self, *names: str) -> None:
         for process in self.processes():

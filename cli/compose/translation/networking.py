@@ -14,7 +14,7 @@ LOOPBACK = "127.0.0.1"
 ALL_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104
 NUMBER = re.compile("[0-9]{1,5}")
 MAX_LISTED_PORTS = 32
-"""A range of up to this many ports is listed port by port, which every agent supports."""
+"""The longest range that is listed port by port, which every agent supports."""
 
 
 def translate_network_mode(_bundle: BundleDraft, job: JobDraft) -> None:

@@ -113,8 +113,8 @@ class AddressController:
         if edge is not None and edge.spec.address == resource.name:
             user, jobs = edge.ref, list(reader.bundle_jobs(SERVICE, PROJECT))
         if spec.ip is None:
-            found = (reader.by_name(Node, job.status.node) for job in jobs if job.status.node)
-            nodes = [node for node in found if node is not None and node.spec.provider == "aws"]
+            assigned = (reader.by_name(Node, job.status.node) for job in jobs if job.status.node)
+            nodes = [node for node in assigned if node is not None and node.spec.provider == "aws"]
         else:
             nodes = list(reader.by_label(Node, driver_label(address_driver(spec.ip)), "1"))
         facts = list(filter(None, (reader.facts(node.name) for node in nodes)))

@@ -26,7 +26,7 @@ from rmctl.resources.records.event import Event
 
 STARTUP_SECONDS = 60.0
 HOLD_SECONDS, HELD_UNFIT_SECONDS = 60.0, 15.0
-"""For this long after a switch, only an exit or that much unfitness causes another."""
+"""The hold-down after a switch, and the unfitness that overrides it. An exit always does."""
 TERMS_PER_EPOCH = 1_000_000
 RECHECK_SECONDS = 0.5
 
