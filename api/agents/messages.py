@@ -382,6 +382,8 @@ def _start(command: StartJob) -> wire.Start:
         log_mib=spec.log.keep_mib,
         run_time=command.run_time,
         member=spec.member,
+        owner=spec.owner or "",
+        submit_dir=spec.submit_dir or "",
         time_limit_seconds=spec.time_limit_seconds or 0,
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),

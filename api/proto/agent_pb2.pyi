@@ -1448,6 +1448,10 @@ class Start(_message.Message):
     UNMASKED_ENV_FIELD_NUMBER: _builtins.int
     PRIVATE_NETWORK_FIELD_NUMBER: _builtins.int
     PROXY_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    SUBMIT_DIR_FIELD_NUMBER: _builtins.int
+    WARNING_SIGNAL_FIELD_NUMBER: _builtins.int
+    WARNING_SECONDS_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
@@ -1484,6 +1488,12 @@ class Start(_message.Message):
     """Run the edge's proxy that `command` names, with the configuration in the file `proxy.conf`. The agent chooses the
     arguments. Requires the driver `edge`.
     """
+    owner: _builtins.str
+    """The account that the job runs as, and the directory that it starts in. Require the driver `owner`."""
+    submit_dir: _builtins.str
+    warning_signal: _builtins.int
+    """The signal for the main process, `warning_seconds` before the time limit; 0 for none. Requires the driver `control`."""
+    warning_seconds: _builtins.float
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1557,10 +1567,14 @@ class Start(_message.Message):
         unmasked_env: _abc.Iterable[_builtins.str] | None = ...,
         private_network: Global___PrivateNetwork | None = ...,
         proxy: _builtins.bool = ...,
+        owner: _builtins.str = ...,
+        submit_dir: _builtins.str = ...,
+        warning_signal: _builtins.int = ...,
+        warning_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015

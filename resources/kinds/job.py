@@ -16,6 +16,7 @@ from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_gang import GangProgress
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, TaskProgress, Tasks
+from rmctl.resources.kinds.job_warning import StopWarning
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of
@@ -107,6 +108,18 @@ class JobSpec(Work, Spec):
     """The entry's `launchTier`."""
     run_to_completion: Bool = False
     """The entry's `runToCompletion`."""
+    warning: StopWarning | None = None
+    """The entry's `warning`."""
+    requeue: Bool = False
+    """The entry's `requeue`."""
+    preemptible: Bool = False
+    """The entry's `preemptible`."""
+    owner: Text | None = None
+    """For a job of a personal project, the account that it runs as."""
+    submit_dir: Text | None = None
+    """The entry's `submitDir`."""
+    movable: Bool | None = None
+    """The entry's `movable`."""
     interactive: Bool = False
     """The entry's `interactive`."""
     writable_directory: Bool = False

@@ -29,6 +29,7 @@ from rmctl.resources.kinds.job_dependencies import After
 from rmctl.resources.kinds.job_files import Files, ReloadSignal, Revision
 from rmctl.resources.kinds.job_parameters import Parameter, PlainText, name_clash
 from rmctl.resources.kinds.job_tasks import MAX_SLOTS, GivenTasks
+from rmctl.resources.kinds.job_warning import StopWarning
 from rmctl.resources.kinds.route import MAX_HOSTS, RouteEntry
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
@@ -674,6 +675,18 @@ class JobEntry(GivenWork):
     run_to_completion: Bool = False
     """Whether the job does finite work. Drains, updates and restarts let a running instance finish, as they do for a
     cron job. Cannot be combined with `restartOn: always`."""
+    warning: StopWarning | None = None
+    """A signal that lets the job save a checkpoint before its time limit, or before it is preempted."""
+    requeue: Bool = False
+    """Run the job again after an eviction or the loss of its node, but not after an error."""
+    preemptible: Bool = False
+    """Let queued jobs of higher priority evict the job. Implies `requeue`, and lowers the default priority to -100. The
+    job is exempt from its project's limits."""
+    submit_dir: Text | None = None
+    """The absolute path of the directory that a personal project's job starts in. Set by `rmctl run` and `sbatch`."""
+    movable: Bool | None = None
+    """Whether the pool's `disruption.improve` may move the job. Defaults to true if `migrationStrategy` is `overlap` or
+    `handover`. Other drains and interruptions ignore it."""
     interactive: Bool = False
     """Run `command` only once `rmctl run -i` or `-t` has attached to it, and end the job with that connection. Implies
     `runToCompletion`."""
