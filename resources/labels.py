@@ -28,6 +28,10 @@ EDGE_LABEL = "rmctl/edge"
 """The name of the edge that owns a node service."""
 PROXY_LABEL = "rmctl/proxy"
 """Set on the edge's jobs."""
+ID_LABEL = "rmctl/id"
+"""The number that `metadata.generateName` gave a bundle."""
+PERSONAL_LABEL = "rmctl/personal"
+"""Set on a bundle that its user created in their personal project."""
 VALUE_RULE = "expected letters, digits, - _ and ., starting and ending with a letter or digit"
 
 

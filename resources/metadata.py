@@ -31,6 +31,9 @@ class Metadata(Frozen):
     name: str | None = None
     """The name, unique per kind and project: at most 63 lower-case letters, digits and hyphens. A job is named
     BUNDLE.ROLE.JOB."""
+    generate_name: str | None = None
+    """For a new bundle, a prefix to use instead of `name`. The server appends a number that is unique in the fleet,
+    and stores it in the label `rmctl/id`."""
     namespace: str | None = None
     """The project that the resource belongs to. Ignored for cluster-wide kinds."""
     project: str | None = None

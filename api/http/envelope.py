@@ -14,6 +14,7 @@ from rmctl.resources.kind import Kind
 from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
 from rmctl.resources.names import (
     KIND,
+    MAX_LABEL,
     SUBDOMAIN,
     VOLUME_RULE,
     Ref,
@@ -37,8 +38,9 @@ MAX_LABELS, MAX_SYSTEM_LABELS = 64, 1024
 MAX_ANNOTATION_BYTES = 256 * 1024
 DEFAULT_PROJECT = "default"
 MAX_HINT_DIRECTORIES = 3
+MAX_PREFIX = MAX_LABEL - 16
 TOP_FIELDS = ("apiVersion", "kind", "metadata", "spec", "status")
-METADATA_FIELDS = ("name", "project", "namespace", "labels", "annotations", "uid", "resourceVersion")
+METADATA_FIELDS = ("name", "generateName", "project", "namespace", "labels", "annotations", "uid", "resourceVersion")
 SERVER_FIELDS = (
     "generation", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "finalizers",
     "ownerReferences", "managedFields", "selfLink", "key", "user",
@@ -71,6 +73,9 @@ class Submission:
     resource_version: int | None = None
     sent: Mapping[str, Any] = field(default_factory=dict)
     secret: AttachedSecret | None = None
+    prefix: str = ""
+    """The document's `generateName`. Until a number is assigned, the name in `ref` is a placeholder."""
+    system_labels: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def owned_fields(self) -> Document:
@@ -97,7 +102,8 @@ def read(
         for key in metadata
         if key not in METADATA_FIELDS + SERVER_FIELDS
     ]
-    resolved_name = _name(metadata, resolved_kind, name, errors)
+    prefix = _prefix(metadata, resolved_kind, name, errors)
+    resolved_name = prefix or _name(metadata, resolved_kind, name, errors)
     resolved_project = _project(metadata, resolved_kind, project, errors)
     labels = _string_map(metadata, "labels", errors)
     annotations = _string_map(metadata, "annotations", errors)
@@ -124,7 +130,7 @@ def read(
     if document.get("status"):
         sent["status"] = document["status"]
     ref = Ref(resolved_kind.name, resolved_name, resolved_project)
-    return Submission(resolved_kind, ref, spec, labels, annotations, uid or None, version, sent)
+    return Submission(resolved_kind, ref, spec, labels, annotations, uid or None, version, sent, prefix=prefix)
 
 
 def _with_canonical_names(spec: Document, renamed: Mapping[str, str]) -> Document:
@@ -178,6 +184,25 @@ def _custom_kind_hint(kind_name: object) -> str:
     more = f" or {len(directories) - MAX_HINT_DIRECTORIES} more" if len(directories) > MAX_HINT_DIRECTORIES else ""
     listed = ", ".join(directories[:MAX_HINT_DIRECTORIES])
     return f"a custom kind is defined by {kind_name}.resource_manager.py in {listed}{more}"
+
+
+def _prefix(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, errors: list[FieldError]) -> str:
+    prefix = metadata.get("generateName")
+    if prefix in (None, ""):
+        return ""
+    if not isinstance(prefix, str):
+        problem: str | None = "expected a string"
+    elif kind is not None and kind.name != "bundle":
+        problem = "only a bundle can have a generated name"
+    elif expected or metadata.get("name"):
+        problem = "cannot be combined with a name"
+    else:
+        problem = (
+            f"must be at most {MAX_PREFIX} characters" if len(prefix) > MAX_PREFIX else label_problem(f"{prefix}1")
+        )
+    if problem:
+        errors.append(FieldError("metadata.generateName", f"{problem}, got {quoted(prefix)}"))
+    return str(prefix)
 
 
 def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, errors: list[FieldError]) -> str:

@@ -33,6 +33,9 @@ class ProjectPolicy(Frozen):
     )
     """The most that the project's jobs and reservations may hold at one time, by resource: `vcpu`, `memoryMiB`, a
     device class such as `gpu`, or a counted resource. A resource that is not listed has the limit of `*`, if any."""
+    max_priority: Annotated[Int, Field(ge=-1000, le=1000)] | None = None
+    """The highest `priority` that a token limited to projects may give the project's bundles. Defaults to that of `*`.
+    Without either, it is 0 for a member, and unlimited for other roles."""
 
 
 NO_POLICY = ProjectPolicy()
@@ -47,9 +50,17 @@ class QueuePolicy(Frozen):
     """Among jobs of equal priority, start those of the project with the smallest share first."""
     projects: dict[Text, ProjectPolicy] = Field(default_factory=dict)
     """Weights and limits by project name. The entry `*` supplies the defaults for each project."""
+    max_time_seconds: Annotated[Number, Field(ge=1, le=365 * 86_400)] | None = None
+    """The default and the maximum `timeLimitSeconds` of members' jobs. An operator can extend a job beyond it."""
+    memory_mib_per_vcpu: Annotated[Int | None, Field(alias="memoryMiBPerVcpu", ge=1, le=1024**2)] = None
+    """The memory that a member's job gets per vCPU if it requests none."""
 
     def weight_of(self, project: str) -> int:
         return self.projects.get(project, NO_POLICY).weight or self.projects.get(EVERY_PROJECT, NO_POLICY).weight or 1
+
+    def max_priority_of(self, project: str) -> int | None:
+        own = self.projects.get(project, NO_POLICY).max_priority
+        return self.projects.get(EVERY_PROJECT, NO_POLICY).max_priority if own is None else own
 
     def limits_of(self, project: str) -> dict[str, float]:
         return self.projects.get(EVERY_PROJECT, NO_POLICY).limits | self.projects.get(project, NO_POLICY).limits
@@ -89,6 +100,8 @@ class Nomination(Frozen):
     """When the capacity is expected to be free. Unset if that depends on a job without a time limit."""
     seconds: float | None = None
     """How long the capacity will be needed from `start`. Unset without a time limit."""
+    victims: dict[str, str] | None = None
+    """The instances that are being preempted to free the capacity, by ID, each with its job's name."""
 
 
 class QueueStatus(Frozen):
@@ -98,6 +111,8 @@ class QueueStatus(Frozen):
     """The resource whose project limit it would exceed. Unset if it is waiting for free capacity."""
     nomination: Nomination | None = None
     """The capacity that is held for it."""
+    beyond_limit: str | None = None
+    """For a preemptible job, the resource whose project limit keeps it from launching an instance or taking a spare."""
 
 
 class ProjectStatus(Frozen):

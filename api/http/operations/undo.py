@@ -47,7 +47,6 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import Restart
-from rmctl.resources.labels import SYSTEM
 from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, bundle_of, job_key
 from rmctl.resources.records.event import Event
@@ -356,8 +355,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
 def _restore(
     tx: Tx, step: UndoStep, deleted: Deleted, options: WriteOptions, lookups: References
 ) -> writes.WriteResult:
-    labels = {key: value for key, value in deleted.labels.items() if not key.startswith(SYSTEM)}
-    desired = {"spec": step.target.document, "labels": labels, "annotations": dict(deleted.annotations)}
+    desired = {"spec": step.target.document, "labels": deleted.labels, "annotations": dict(deleted.annotations)}
     written = writes.restore(tx, step.ref, desired, options, lookups, generation=deleted.generation + 1)
     generations.adopt(tx, step.ref, deleted.uid, written.resource.uid)
     for manager, document in step.target.owners.items():

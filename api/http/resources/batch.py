@@ -17,7 +17,7 @@ from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import attached_secrets, pruning, request_size, writes
+from rmctl.api.http.resources import attached_secrets, generated_names, pruning, request_size, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.api.http.resources.placement_preview import AdmissionPreview, preview_admission
@@ -209,7 +209,10 @@ def read_submissions(documents: Sequence[object], project: str | None = None) ->
     problems: DocumentProblems = []
     for index, document in enumerate(documents):
         try:
-            submissions.append(envelope.read(_with_default_project(document, project)))
+            submission = envelope.read(_with_default_project(document, project))
+            if submission.prefix:  # several documents may have the same prefix
+                submission = replace(submission, ref=submission.ref._replace(name=f"{submission.prefix}#{index + 1}"))
+            submissions.append(submission)
         except Invalid as error:
             problems.append((index, translate(error, _guess_ref(document)) or bad_request(str(error))))
     if not problems:
@@ -236,6 +239,7 @@ def apply(
     Raises a single Problem that combines the errors of all documents. If custom kind definitions must be evaluated
     first, raises a single Unresolved whose callback evaluates all of them.
     """
+    submissions = generated_names.assign(tx, submissions, options)
     submissions = [attached_secrets.with_revisions(tx, submission) for submission in submissions]
     specs = {submission.ref: submission.spec for submission in submissions}
     lookups = References(tx, specs, criteria=criteria, secret_keys=attached_secrets.list_keys(submissions))
@@ -248,7 +252,8 @@ def apply(
 
     def write_or_replay(submission: Submission) -> writes.WriteResult:
         ref = submission.ref
-        if rehearsal is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
+        # An operation's deadline is relative to the write time, and a generated name may have changed since the draft.
+        if rehearsal is None or ref.kind in OPERATIONS or submission.prefix:
             return write(submission)
         is_current = partial(writes.is_still_admitted, ref, options, lookups)
         return rehearsal.run(tx, ref, partial(write, submission), is_current)

@@ -56,6 +56,8 @@ def read(body: Document, submissions: Sequence[Submission]) -> Prune | None:
             raise bad_request(f"prune: expected {expected}, got {describe_type(field)}")
     if body.get("undoOnFailure") is not None:
         raise bad_request("prune and undoOnFailure cannot be combined: an undo would not restore what was pruned")
+    if any(submission.prefix for submission in submissions):
+        raise bad_request("prune and metadata.generateName cannot be combined: no later apply could name the bundle")
     scoped = {index: submission for index, submission in enumerate(submissions) if submission.kind.namespaced}
     if not scoped:
         raise bad_request("prune: no document belongs to a project, so everything that matches would be deleted")

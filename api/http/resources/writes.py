@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from dataclasses import replace as replace_with
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
 from rmctl.api.http import audit, projects
@@ -21,7 +22,7 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import deletion_checks, field_ownership, validation
+from rmctl.api.http.resources import deletion_checks, field_ownership, generated_names, validation
 from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.hooks import admit, hooks_of
@@ -39,7 +40,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.labels import SYSTEM
+from rmctl.resources.labels import ID_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
@@ -109,6 +110,7 @@ Write = Callable[[Tx], WriteResult]
 
 def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> WriteResult:
     """Create a resource. Raises Problem, with reason AlreadyExists if the name is taken."""
+    (submission,) = generated_names.assign(tx, [submission], options)
     live = resources.find(tx, submission.ref)
     if live is not None:
         raise deletion_checks.still_deleting(tx, live, options.caller) if live.deleting else already_exists(live.ref)
@@ -119,7 +121,9 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
         if value is not None
     ]
     desired = merge.without_nulls(submission.owned_fields)
-    written, store_warnings = _store(tx, submission.ref, None, desired, options, lookups)
+    written, store_warnings = _store(
+        tx, submission.ref, None, desired, options, lookups, given=submission.system_labels
+    )
     owners = field_ownership.after_apply({}, options.manager, field_ownership.owned_fields(written))
     managed_fields.put(tx, written.uid, options.manager, owners[options.manager])
     return WriteResult(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
@@ -157,7 +161,9 @@ def apply(
         ("merge", ref), inputs, lookups, lambda _: _merge(submission, live, rows, options, yielding=yielding)
     )
     undone = () if live is None else generations.list_undone(tx, live)
-    written, store_warnings = _store(tx, ref, live, merged.fields, options, lookups, moved=merged.moved)
+    written, store_warnings = _store(
+        tx, ref, live, merged.fields, options, lookups, moved=merged.moved, given=submission.system_labels
+    )
     managed_fields.put_texts(tx, written.uid, merged.owners)
     warnings += [*store_warnings, *_warn_of_pause(tx, written)]
     if live is None or written.generation != live.generation:
@@ -236,7 +242,9 @@ def restore(
     tx: Tx, ref: Ref, desired: Document, options: WriteOptions, lookups: References, *, generation: int
 ) -> WriteResult:
     """Recreate a deleted resource. The caller must restore field ownership. Raises Problem."""
-    written, warnings = _store(tx, ref, None, desired, options, lookups, generation)
+    labels = {key: value for key, value in desired["labels"].items() if not key.startswith(SYSTEM)}
+    given = {key: value for key, value in desired["labels"].items() if key == ID_LABEL}
+    written, warnings = _store(tx, ref, None, {**desired, "labels": labels}, options, lookups, generation, given=given)
     return WriteResult(written, "created", (*warnings, *_warn_of_pause(tx, written)))
 
 
@@ -304,10 +312,12 @@ def _store(
     generation: int = 1,
     *,
     moved: bool | None = None,
+    given: Mapping[str, str] = MappingProxyType({}),
 ) -> tuple[AnyResource, list[str]]:
     """Validate and store a resource, and return it with any warnings. Raises a single problem with all errors.
 
-    `generation` applies only to a new resource. `moved` indicates whether the spec changed; if None, it is computed.
+    `generation` and the system labels in `given` apply only to a new resource. `moved` indicates whether the spec
+    changed; if None, it is computed.
     """
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
@@ -329,7 +339,7 @@ def _store(
     spec, warnings = checked.document, list(checked.warnings)
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)
-        labels = {**labels, **system.labels}
+        labels = {**labels, **given, **system.labels}
         if hooks_of(ref.kind).has_user and options.caller is not None:
             annotations = {USER_ANNOTATION: options.caller.name, **annotations}  # a restored bundle retains its user
         created = resources.create(

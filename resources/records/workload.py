@@ -1,0 +1,78 @@
+"""The rows of `GET /workload`, which show who is using the fleet without revealing what they run."""
+
+from __future__ import annotations
+
+from typing import NotRequired, TypedDict
+
+TITLE_ANNOTATION = "rmctl/title"
+NOTE_PREFIX = "workload.rmctl/"
+"""A bundle publishes the annotations with this prefix to everyone who can read the workload."""
+
+
+class Exit(TypedDict):
+    cause: str
+    code: int | None
+    signal: int | None
+
+
+class WorkloadTask(TypedDict):
+    """A task's latest attempt."""
+
+    index: int
+    state: str
+    attempt: int
+    node: str | None
+    startedAt: float | None
+    ranSeconds: float | None
+    exit: Exit | None
+
+
+class WorkloadTasks(TypedDict):
+    """An array. The tasks from index `first + issued` on have never been assigned, and have no item."""
+
+    first: int
+    total: int
+    concurrency: int | None
+    issued: int
+    completed: int
+    failed: int
+    running: int
+    items: NotRequired[list[WorkloadTask]]
+
+
+class WorkloadRow(TypedDict):
+    """One job. Times are in Unix seconds, and requests are per job or per task.
+
+    To a member, a job outside personal projects is anonymous: its project, name, user, title and notes are empty.
+    """
+
+    id: int | None
+    """The number that `generateName` gave the job's bundle."""
+    project: str
+    name: str
+    """BUNDLE.ROLE.JOB."""
+    user: str
+    title: str
+    notes: dict[str, str]
+    pool: str
+    phase: str
+    reason: str
+    """The reason of the job's Ready condition, such as `NoFit` or `WaitingForJob`."""
+    verdict: str
+    """Why the job will not run again, such as `TimeLimit`."""
+    attempt: int
+    exit: Exit | None
+    """How the latest attempt that has ended did so."""
+    priority: int
+    preemptible: bool
+    createdAt: float
+    startedAt: float | None
+    endedAt: float | None
+    timeLimitSeconds: float | None
+    vcpu: float
+    memoryMiB: int
+    gpus: float
+    nodes: list[str]
+    gangSize: int | None
+    rank: int
+    tasks: WorkloadTasks | None
