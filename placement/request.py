@@ -163,6 +163,8 @@ def capability_labels(capabilities: tuple[str, ...]) -> dict[str, str]:
 
 PROCESS = "process"
 """The driver that runs plain commands. Every agent has it, unless it was started with `--containers-only`."""
+OWNER = "owner"
+"""The driver that runs commands under a member's account. An agent with `--run-as-owner` has it instead of PROCESS."""
 CONTAINER = "container"
 """The driver that runs container images."""
 BATCH = "batch"
@@ -190,7 +192,9 @@ def label_text(key: str, value: str) -> str:
     if key == driver_label(CONTAINER):
         return "a container engine"
     if key == driver_label(PROCESS):
-        return "support for jobs without an image (its agent has --containers-only)"
+        return "support for jobs without an image (its agent has --containers-only or --run-as-owner)"
+    if key == driver_label(OWNER):
+        return "support for personal jobs (start its agent with --run-as-owner GROUP)"
     if key.startswith(PERMISSION_PREFIX):
         name = key.removeprefix(PERMISSION_PREFIX)
         return f"permission {name} (start its agent with --allow {name})"

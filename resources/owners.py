@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from rmctl.resources.resource import Resource
 
 PERSONAL_PREFIX = "user--"
+LOGIN_SOCKET = "/run/rmctl/login.sock"
 
 
 def personal_project(account: str) -> str:

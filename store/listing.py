@@ -30,6 +30,8 @@ _by_ref = prepared(
 _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.project, table.c.name)
 _all_of = prepared(_all)
 _all_in = prepared(_all.where(table.c.project == bindparam("p")))
+_phase = func.coalesce(func.json_extract(table.c.status, "$.phase"), "")
+_except_phases = prepared(_all.where(_phase != bindparam("a"), _phase != bindparam("b")))
 Key = tuple[str, str]
 """(project, name)."""
 _rows = select(table).order_by(table.c.project, table.c.name).limit(bindparam("limit"))
@@ -46,6 +48,11 @@ def list_rows(tx: Tx, kind: str, project: str | None = None) -> tuple[Any, ...]:
     """Return the rows of a kind in one project or all projects, ordered by project and name."""
     rows = tx.execute(_all_of, {"k": kind}) if project is None else tx.execute(_all_in, {"k": kind, "p": project})
     return read_rows(tx, rows, verified)
+
+
+def except_phases(tx: Tx, kind: str, first: str, second: str) -> tuple[Any, ...]:
+    """Return the rows of a kind whose `status.phase` is neither of these, ordered by project and name."""
+    return read_rows(tx, tx.execute(_except_phases, {"k": kind, "a": first, "b": second}), verified)
 
 
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[Any, ...]:

@@ -44,6 +44,7 @@ from rmctl.api.http.operations.users import UserRoutes
 from rmctl.api.http.operations.volumes import VolumeRoutes
 from rmctl.api.http.operations.webhooks import WebhookRoutes
 from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
+from rmctl.api.http.operations.workload import WorkloadRoutes
 from rmctl.api.http.pages.routes import Pages, error_page
 from rmctl.api.http.pages.session import is_page
 from rmctl.api.http.problems import Problem
@@ -107,6 +108,7 @@ def build(services: Services) -> Starlette:
         *LogRoutes(services, threads, hub).routes(),
         *TaskRoutes(services, threads).routes(),
         *UsageRoutes(services, threads).routes(),
+        *WorkloadRoutes(services, threads).routes(),
         *WebhookRoutes(services, threads).routes(),
         *WorkflowRunRoutes(services, threads).routes(),
         *DefinitionRoutes(services, threads).routes(),

@@ -10,12 +10,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import messages, projects, roles
+from rmctl.api.http import messages, personal, projects, roles
 from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Denied, Problem, bad_request
 from rmctl.api.http.roles import Permission, Reach
 from rmctl.api.http.services import Caller
+from rmctl.resources.kind import Kind
 from rmctl.resources.registry import kind_named, kind_of_plural
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -52,10 +53,23 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
     plural = printable(path.get("plural", ""))
     if not roles.allows(caller, permission):
         raise roles.denied(caller, permission, plural)
+    kind = kind_of_plural(path["plural"]) if "plural" in path else kind_named(path.get("kind", ""))
+    _check_reach(caller, permission, kind, path, query)
+    if permission.role != "viewer" and permission.reach in (Reach.PATH, Reach.QUERY):
+        project = (path if permission.reach is Reach.PATH else query).get("project", "")
+        if kind is not None and kind.namespaced:
+            personal.check_kind(caller, project, kind.name)
+        if not permission.oversees:
+            personal.check_owner(caller, project, permission.action(plural))
+
+
+def _check_reach(
+    caller: Caller, permission: Permission, kind: Kind | None, path: Mapping[str, str], query: Mapping[str, str]
+) -> None:
     if not caller.is_limited or permission.reach is Reach.NO_PROJECT:
         return
     if permission.reach is Reach.FLEET:
-        raise projects.denied(caller, permission.action(plural))
+        raise projects.denied(caller, permission.action(printable(path.get("plural", ""))))
     if permission.reach is Reach.FILTERED:
         # The route always filters its results. This check only turns a confusingly empty list into an error.
         subject = kind_named(query.get("for", "").partition("/")[0])
@@ -63,7 +77,6 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
         if project:
             projects.check_project(caller, project)
         return
-    kind = kind_of_plural(path["plural"]) if "plural" in path else kind_named(path.get("kind", ""))
     if kind is not None and not kind.namespaced:
         is_redacted = permission.redacts and kind.name in projects.SHARED_KINDS
         if not is_redacted:

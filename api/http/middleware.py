@@ -9,6 +9,7 @@ import hashlib
 import hmac
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 
 import structlog
@@ -30,6 +31,7 @@ from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources import registry
 from rmctl.resources.names import BUILT_IN_PREFIX, STORED_NAMES_HEADER
+from rmctl.resources.owners import personal_project
 from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.auth.api_tokens import Purpose
 from rmctl.store.db.transaction import Tx
@@ -79,6 +81,7 @@ class AuthMiddleware:
                 headers = [*message["headers"], (b"rmctl-version", version)]
                 if (caller := scope["state"].get("caller")) is not None and caller.is_limited:
                     headers.append((b"rmctl-limited", b"true"))
+                    headers += [(b"rmctl-member", b"true")] * caller.is_member
                 message = {**message, "headers": headers}
             await stream.send(message)
 
@@ -112,11 +115,11 @@ class AuthMiddleware:
         caller = await self._find_caller(scope)
         if caller is None and not is_public(scope["path"]):
             self._refused_requests.record_unauthenticated(scope["method"], scope["path"])
-            hint = "rmctl open" if page else ""
+            hint = "rmctl open" if page else "members get one with `rmctl login`" if self._services.members else ""
             return self._deny(scope, Problem(401, "Unauthorized", "a valid token is required", hint=hint))
         scope["state"]["caller"] = caller
         if scope["path"].endswith("/stream"):  # RevocableStream cannot see an upgraded connection
-            scope["state"]["identify"] = partial(self._identify, scope)
+            scope["state"]["identify"] = partial(self._find_caller, scope)
         return None
 
     async def _log_in(self, scope: Scope, token: str) -> Response:
@@ -139,11 +142,17 @@ class AuthMiddleware:
         return error_page(Request(scope), problem, self._services.server)
 
     async def _find_caller(self, scope: Scope) -> Caller | None:
-        """Like `_identify`, but also accept a browser session on web UI paths."""
+        """Like `_identify`, but also accept a browser session on web UI paths, and check a member's group."""
         caller = await self._identify(scope)
         if caller is None and session.is_page(scope["path"]):
-            return await self._threads.read(lambda tx: session.find_caller(tx, session.session_cookie(scope)))
-        return caller
+            caller = await self._threads.read(lambda tx: session.find_caller(tx, session.session_cookie(scope)))
+        members = self._services.members
+        if caller is None or members is None:
+            return None if caller is None or caller.is_member else caller
+        is_personal = caller.projects == {personal_project(caller.name)}  # also true of a member's read-only session
+        if is_personal and not await asyncio.to_thread(members.includes, caller.name):
+            return None
+        return replace(caller, has_personal_projects=True)
 
     async def _identify(self, scope: Scope) -> Caller | None:
         """Identify the caller by socket, token or certificate. Return None if credentials are missing or invalid."""
@@ -158,7 +167,7 @@ class AuthMiddleware:
         if matched is not None:
             return matched
         if presented:
-            return await self._find_grant(presented.decode("latin-1"), "user", "node")
+            return await self._find_grant(presented.decode("latin-1"), "user", "login", "node")
         certificate = scope["state"].get("certificate")
         return await self._find_grant(certificate_key(certificate), "certificate") if certificate else None
 

@@ -36,7 +36,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields("pool tier zone region provider instanceType cordoned"),
         status=_fields(
             "observedGeneration phase zone instanceType capacity capabilities lastHeartbeat agentVersion",
-            gpus=_fields("index healthy reserved"),
+            gpus=_fields("index model healthy reserved"),
             conditions=_CONDITIONS,
         ),
     ),
@@ -46,6 +46,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields(
             "ranking disconnect maxRestartsPerHour failurePolicies",
             tiers=_fields("name kind scaleOut packingStrategy maxNodes"),
+            queue=_fields("backfill fairShare maxTimeSeconds memoryMiBPerVcpu"),
         ),
         status=_fields(
             "observedGeneration nodeCount usedCapacityFraction claimedCapacity totalCapacity waitingJobs",

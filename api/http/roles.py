@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Denied
-from rmctl.api.http.services import Caller
+from rmctl.api.http.services import MEMBER, Caller
 
 ROOT = "/apis/rmctl/v1"
 SECRETS = f"{ROOT}/namespaces/{{project}}/secrets"
@@ -20,7 +20,10 @@ ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 RULES_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews"
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 ROLES = ("viewer", "operator", "admin")
-"""Ordered from least to most privileged. Each role includes the previous ones. The `agent` role has no access."""
+"""Ordered from least to most privileged. Each role includes the previous ones. The `agent` role has no access.
+
+A `member` is an operator whose token is limited to a personal project, which `personal.py` restricts further.
+"""
 PUBLIC_PATHS = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}")
 """Paths that need no authentication. Static files are public because the login error page needs its stylesheet."""
 
@@ -52,6 +55,11 @@ class Permission(NamedTuple):
     """Whether the route applies `projects.redact` to nodes and pools, so that project-scoped tokens can read them."""
     streams: bool = False
     """Whether the route reads a binary body itself, which is then not searched for `dryRun`."""
+    oversees: bool = False
+    """Whether the route is open in someone else's personal project, as a viewer's routes are.
+
+    It must be unable to run code there, or check for itself, as every route does that uses `resources/writes.py`.
+    """
 
     def action(self, plural: str) -> str:
         """Return the verb, followed by the plural name of the requested kind, if any."""
@@ -64,9 +72,9 @@ COLLECTION = {
 }
 RESOURCE = {
     "GET": Permission("viewer", "get", Reach.PATH, redacts=True),
-    "PUT": Permission("operator", "update", Reach.PATH, dry_run=True),
-    "PATCH": Permission("operator", "patch", Reach.PATH, dry_run=True),
-    "DELETE": Permission("operator", "delete", Reach.PATH, dry_run=True),
+    "PUT": Permission("operator", "update", Reach.PATH, dry_run=True, oversees=True),
+    "PATCH": Permission("operator", "patch", Reach.PATH, dry_run=True, oversees=True),
+    "DELETE": Permission("operator", "delete", Reach.PATH, dry_run=True, oversees=True),
 }
 READ = Permission("viewer", "read this")
 UNSUPPORTED = Permission("viewer", "read this", Reach.NO_PROJECT, dry_run=True)
@@ -82,9 +90,9 @@ def action_paths(name: str) -> tuple[str, str]:
     return f"{ROOT}/{{plural}}/{{name}}/{name}", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/{name}"
 
 
-def _action(name: str, role: str, verb: str) -> dict[str, dict[str, Permission]]:
+def _action(name: str, role: str, verb: str, *, oversees: bool = False) -> dict[str, dict[str, Permission]]:
     """Declare an action, which is a POST to a subpath of its resource."""
-    return {path: {"POST": Permission(role, verb, Reach.PATH)} for path in action_paths(name)}
+    return {path: {"POST": Permission(role, verb, Reach.PATH, oversees=oversees)} for path in action_paths(name)}
 
 
 PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
@@ -103,7 +111,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         Reach.FILTERED,
         "/ui", "/ui/", "/ui/runs", "/ui/runs/{run}", "/ui/kinds", "/ui/{plural}",
         f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs", f"{ROOT}/jobs/usage",
-        "/api/v1/events", "/api/v1/namespaces/{project}/events",
+        f"{ROOT}/workload", "/api/v1/events", "/api/v1/namespaces/{project}/events",
     ),
     **_readable(
         Reach.QUERY,
@@ -115,7 +123,9 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         f"{ROOT}/jobs/{{name}}/log", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/log",
         f"{ROOT}/jobs/{{name}}/tasks", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/tasks",
     ),
-    "/ui/{kind}/{name}/{action}": dict.fromkeys(("GET", "POST"), Permission("operator", "act on this", Reach.QUERY)),
+    "/ui/{kind}/{name}/{action}": dict.fromkeys(
+        ("GET", "POST"), Permission("operator", "act on this", Reach.QUERY, oversees=True)
+    ),
     "/ui/runs/{run}/{action}": dict.fromkeys(("GET", "POST"), Permission("admin", "control runs", Reach.FILTERED)),
     "/ui/server/{action}": dict.fromkeys(("GET", "POST"), Permission("admin", "pause the server")),
     f"{ROOT}/{{plural}}": COLLECTION,
@@ -141,16 +151,16 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         ),
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
-    **_action("reconcile", "operator", "reconcile"),
+    **_action("reconcile", "operator", "reconcile", oversees=True),
     **_action("switch", "operator", "switch"),
     **_action("promote", "operator", "promote"),
     **{
         path: {"POST": Permission("operator", "change the data of", Reach.PATH, dry_run=True)}
         for path in action_paths("operation")
     },
-    **_action("removal", "admin", "force the removal of"),
-    **_action("exec", "admin", "run commands in"),
-    **_action("stream", "operator", "enter"),  # the route limits operators to their own jobs
+    **_action("removal", "admin", "force the removal of", oversees=True),
+    **_action("exec", "admin", "run commands in", oversees=True),
+    **_action("stream", "operator", "enter", oversees=True),  # the route limits operators to their own jobs
     f"{ROOT}/nodes/drain": {"POST": Permission("operator", "drain nodes", dry_run=True)},
     f"{ROOT}/nodes/interrupt": {"POST": Permission("operator", "interrupt nodes")},
     f"{ROOT}/nodes/uncordon": {"POST": Permission("operator", "uncordon nodes", dry_run=True)},
@@ -162,11 +172,11 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/server/resume": {"POST": Permission("admin", "resume effects")},
     f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "create backups")},
     f"{ROOT}/backup/kept": {"POST": Permission("admin", "create backups")},
-    SECRETS: {"GET": Permission("operator", "list secrets", Reach.PATH)},
-    f"{SECRETS}/{{name}}": {"DELETE": Permission("operator", "delete secrets", Reach.PATH)},
+    SECRETS: {"GET": Permission("operator", "list secrets", Reach.PATH, oversees=True)},
+    f"{SECRETS}/{{name}}": {"DELETE": Permission("operator", "delete secrets", Reach.PATH, oversees=True)},
     f"{SECRETS}/{{name}}/{{key}}": {
         "PUT": Permission("operator", "set secrets", Reach.PATH),
-        "DELETE": Permission("operator", "delete secrets", Reach.PATH),
+        "DELETE": Permission("operator", "delete secrets", Reach.PATH, oversees=True),
     },
     BLOB: dict.fromkeys(("GET", "PUT"), Permission("operator", "upload files", Reach.PATH, streams=True)),
     f"{ROOT}/diagnosis": {"GET": Permission("admin", "diagnose the server")},
@@ -198,7 +208,8 @@ def permission_for(path: str, method: str) -> Permission:
 
 
 def allows(caller: Caller, permission: Permission) -> bool:
-    return caller.role in ROLES and ROLES.index(caller.role) >= ROLES.index(permission.role)
+    role = "operator" if caller.role == MEMBER else caller.role
+    return role in ROLES and ROLES.index(role) >= ROLES.index(permission.role)
 
 
 def denied(caller: Caller, permission: Permission, plural: str = "") -> Denied:

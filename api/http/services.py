@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.api.http.usage_history import UsageHistory
 from rmctl.controllers.fleet.status_index import StatusIndex
@@ -20,6 +20,7 @@ from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
+from rmctl.resources.owners import PERSONAL_PREFIX, personal_project
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MIB
 from rmctl.resources.records.effect import ApplyResult
@@ -32,6 +33,15 @@ from rmctl.store.store import Store
 if TYPE_CHECKING:  # the cryptography library is slow to import, and only needed for TLS
     from rmctl.api.agents.streams import Switchboard
     from rmctl.api.certificate_authority import Authority
+
+MEMBER = "member"
+
+
+class Members(NamedTuple):
+    """The Unix group of `--members`. `includes` takes an account's name, and may block on a directory service."""
+
+    group: str
+    includes: Callable[[str], bool]
 
 
 @dataclass(frozen=True)
@@ -57,6 +67,18 @@ class Caller:
     """The projects that the caller is restricted to, or None for fleet-wide access."""
     credential: str | None = None
     """The hash of the request's stored token or certificate. Credentials derived from it record it as their parent."""
+    has_personal_projects: bool = False
+    """Whether the server has `--members`."""
+
+    @property
+    def is_member(self) -> bool:
+        return self.role == MEMBER
+
+    def is_personal(self, project: str) -> bool:
+        return self.has_personal_projects and project.startswith(PERSONAL_PREFIX)
+
+    def owns(self, project: str) -> bool:
+        return self.has_personal_projects and project == personal_project(self.name)
 
     @property
     def is_limited(self) -> bool:
@@ -100,6 +122,7 @@ class Services:
     """Generates a random secret."""
     tokens: Mapping[str, Caller] = field(default_factory=dict)
     """Static bearer tokens from the settings. The Unix socket requires no token."""
+    members: Members | None = None
     status_index: StatusIndex = field(default_factory=StatusIndex)
     usage_history: UsageHistory = field(default_factory=UsageHistory)
     explain: Explainer = lambda _tx, _job: None

@@ -86,6 +86,8 @@ class ServerFacts:
     """What the responses have revealed about the server. All connections of a session share one instance."""
 
     is_older = False
+    knows_member = False
+    """Whether the token has the role `member`."""
 
 
 class Client:
@@ -406,6 +408,7 @@ class Client:
                 warn(text.partition('"')[2].rstrip('"').replace('\\"', '"') or text)
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.is_limited = "Rmctl-Limited" in response.headers
+        self.server.knows_member = "Rmctl-Member" in response.headers
         server = response.headers.get(VERSION_HEADER)
         self.server.is_older = server is None or is_older(server, VERSION)
         if server is not None and _major_version(server) != _major_version(VERSION):

@@ -23,7 +23,7 @@ from rmctl.cli.views.wire import ReferenceClock
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="user name, as recorded in the audit log")]
 ContextName = Annotated[str, typer.Argument(metavar="NAME", help="name of the context")]
-Role = Annotated[str, typer.Option("--role", metavar="ROLE", help="viewer, operator or admin")]
+Role = Annotated[str, typer.Option("--role", metavar="ROLE", help="viewer, operator, admin or member")]
 Lifetime = Annotated[str, typer.Option("--ttl", metavar="DURATION", help="lifetime [default: unlimited]")]
 SERVER_NAME = "server.rmctl"
 """A name included in every server certificate, regardless of the server's address."""
@@ -147,7 +147,7 @@ def contexts(context: typer.Context) -> int:
     """List the contexts. An asterisk marks the current context."""
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
-    document = _read_contexts()
+    document = read_contexts()
     current = document.get("current-context")
     entries = sorted(document.get("contexts", {}).items())
     if output_format:
@@ -196,10 +196,10 @@ def add(
     for key, path in (("certificate", certificate_file), ("authority", authority_file)):
         if path is not None:
             entry[key] = str(path.absolute())
-    document = _read_contexts()
+    document = read_contexts()
     document.setdefault("contexts", {})[name] = entry
     current = document.setdefault("current-context", name) == name
-    _write_contexts(document)
+    write_contexts(document)
     out(f"context {safe(name)} added to {contexts_file()}" + (" and selected" if current else ""))
     return 0
 
@@ -209,16 +209,16 @@ def use(context: typer.Context, name: ContextName) -> int:
     """Select the context for subsequent commands. Use `local` for the server on this machine."""
     session: Session = context.obj
     session.output()
-    document = _read_contexts()
+    document = read_contexts()
     if name in document.get("contexts", {}):
         document["current-context"] = name
-        _write_contexts(document)
+        write_contexts(document)
         out(f"using context {safe(name)}")
         return 0
     if name != LOCAL:
         raise _unknown_context(name)
     if document.pop("current-context", None) is not None:
-        _write_contexts(document)
+        write_contexts(document)
     out("using the local server")
     return 0
 
@@ -228,13 +228,13 @@ def remove(context: typer.Context, name: ContextName) -> int:
     """Remove a context. Its token stays valid until it is revoked."""
     session: Session = context.obj
     session.output()
-    document = _read_contexts()
+    document = read_contexts()
     if document.get("contexts", {}).pop(name, None) is None:
         raise _unknown_context(name)
     current = document.get("current-context") == name
     if current:
         del document["current-context"]
-    _write_contexts(document)
+    write_contexts(document)
     out(f"context {safe(name)} removed" + ("; now using the local server" if current else ""))
     return 0
 
@@ -297,16 +297,17 @@ def _issue_credential(
 
 def _tcp_address(session: Session) -> str:
     """Return a TCP listener's address, preferring TLS. Raises BadEnvironment if the server has no TCP listener."""
-    listeners = [str(listener) for listener in session.client.get(paths.SERVER).get("listeners") or ()]
-    chosen = next(
-        (listener for scheme in ("https://", "http://") for listener in listeners if listener.startswith(scheme)), None
-    )
+    chosen = preferred_listener(session.client.get(paths.SERVER).get("listeners") or [])
     if chosen is None:
         raise BadEnvironment(
             "the server has no TCP listener, which kubectl needs",
             hint="restart it with `rmctl server --http 127.0.0.1:7077`",
         )
     return reachable_address(chosen, session.address)
+
+
+def preferred_listener(listeners: list[str]) -> str | None:
+    return next((each for scheme in ("https://", "http://") for each in listeners if each.startswith(scheme)), None)
 
 
 def reachable_address(listener: str, server: Address) -> str:
@@ -340,7 +341,7 @@ def _public_fields(name: str, entry: dict[str, Any], current: object) -> dict[st
     return {"name": name, "current": name == current, **fields}
 
 
-def _read_contexts() -> dict[str, Any]:
+def read_contexts() -> dict[str, Any]:
     import tomllib
 
     try:
@@ -351,7 +352,7 @@ def _read_contexts() -> dict[str, Any]:
         raise UsageError(f"{contexts_file()}: {error}") from None
 
 
-def _write_contexts(document: dict[str, Any]) -> None:
+def write_contexts(document: dict[str, Any]) -> None:
     """Write the contexts as TOML. JSON string literals are also valid in TOML."""
     text = [f"current-context = {json.dumps(document['current-context'])}"] if document.get("current-context") else []
     for name, entry in document.get("contexts", {}).items():

@@ -43,6 +43,10 @@ def server(
     agents: Annotated[
         list[str] | None, typer.Option(metavar="ADDRESS", help="additional address for agents, HOST:PORT; repeatable")
     ] = None,
+    members: Annotated[
+        str | None,
+        typer.Option(metavar="GROUP", help="Unix group whose accounts can log in and run jobs as themselves"),
+    ] = None,
     config: Annotated[Path | None, typer.Option(metavar="FILE", help="settings file in TOML format")] = None,
     log: Annotated[
         str | None, typer.Option(metavar="json|text", help="log format [default: text on a terminal, otherwise json]")
@@ -68,6 +72,7 @@ def server(
         config=config,
         log=log,
         store=store,
+        members=members,
     )
     return code if isinstance(code, int) else 0
 

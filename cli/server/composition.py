@@ -20,14 +20,15 @@ import uvicorn
 from rmctl.api.agents import service
 from rmctl.api.agents.blob_downloads import BlobDownloads
 from rmctl.api.agents.streams import Switchboard
+from rmctl.api.http import login
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.operations.undo_watcher import UndoWatcher
 from rmctl.api.http.protocol import PeerProtocol
-from rmctl.api.http.services import Caller, ServerInfo, Services
+from rmctl.api.http.services import Caller, Members, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
-from rmctl.cli.server import experiments
+from rmctl.cli.server import experiments, members
 from rmctl.cli.server.backups import ServerBackups
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
@@ -116,6 +117,8 @@ class Server:
         )
         self._store.write(rename_shadowing_kinds)
         self._store.write(create_existing_volumes)
+        with self._store.read() as tx:
+            members.check_store(tx, settings.members)
         if settings.kill_at:
             self._store.subscribe(failpoint.committed)
         self._authority = _authority(
@@ -186,6 +189,7 @@ class Server:
         for signal_number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(signal_number, self._stopping.set)
         http = [tcp_socket(http_listener) for http_listener in self._http]
+        login_socket = members.login_socket(Path(self._settings.login_socket)) if self._settings.members else None
         await asyncio.to_thread(self._store.write, _ensure_default_pool)
         await asyncio.to_thread(self._store.write, partial(experiments.prepare, settings=self._settings))
         await asyncio.to_thread(self._manager.take_over)  # must run first, or it would void the definitions' claims
@@ -212,6 +216,9 @@ class Server:
         undo_task = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
         usage_task = asyncio.create_task(services.usage_history.run(app.state.threads.read))
         serving = self._start_http(app, http)
+        if services.members and login_socket:
+            server = Uvicorn(_config(login.build(services, services.members, app.state.threads), None))
+            serving.append((server, asyncio.create_task(server.serve(sockets=[login_socket]))))
         renewal_task = asyncio.create_task(self._renew_certificate()) if self._authority else None
         tune_interpreter()
         self._ready = True
@@ -347,6 +354,7 @@ class Server:
             hosts=(*local_host_names(self._http), *settings.public_names),
             authority=self._authority,
             tokens={token: Caller("listener")} if token else {},
+            members=Members(group, partial(members.is_in_group, group)) if (group := settings.members) else None,
             explain=lambda tx, job: explain(FleetReader(tx, self._manager.fleet, 0.0), job),
             copy_fleet=self._manager.fleet.copy,
             has_promises=lambda: bool(self._manager.fleet.promised_pools()),

@@ -57,6 +57,7 @@ def run(
     config: Path | None = None,
     log: str | None = None,
     store: str | None = None,
+    members: str | None = None,
 ) -> int:
     """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a host error."""
     _import_structlog()
@@ -73,7 +74,7 @@ def run(
         return _fail(problem, 2)
     try:
         flags = {"data": str(data), "http": tuple(http), "agents": tuple(agents), "log": log, "store": store}
-        settings = server_settings.read(flags, config=config)
+        settings = server_settings.read(flags | {"members": members}, config=config)
         server_log.configure(settings.log, settings.log_level)
     except Invalid as invalid:
         return _fail("; ".join(map(str, invalid.errors)), 2)

@@ -5,6 +5,7 @@ Flags override `RM_*` environment variables, which override the TOML file.
 
 from __future__ import annotations
 
+import grp
 import ipaddress
 import os
 import re
@@ -26,6 +27,7 @@ from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
+from rmctl.resources.owners import LOGIN_SOCKET
 from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MAX_UNPACKED_BYTES, MIB
 from rmctl.resources.validation import FieldError, Invalid, parse
 
@@ -180,6 +182,13 @@ def _check_public_name(name: str) -> str:
     raise ValueError(f'"{name}" is not a host name or an IP address; omit any scheme, port or wildcard')
 
 
+def _check_group(name: str) -> str:
+    try:
+        return name and grp.getgrnam(name).gr_name
+    except KeyError:
+        raise ValueError(f'this machine has no group "{name}"') from None
+
+
 class ServerSettings(Frozen):
     """Top-level server settings. `http` and `agents` are additional HOST:PORT listeners for clients and agents."""
 
@@ -197,6 +206,9 @@ class ServerSettings(Frozen):
     http: tuple[Text, ...] = ()
     public_names: tuple[Annotated[Text, Field(max_length=253), AfterValidator(_check_public_name)], ...] = ()
     """Additional names and addresses at which clients reach this server, such as a load balancer's."""
+    members: Annotated[Text, AfterValidator(_check_group)] = ""
+    """The Unix group whose accounts can log in, and run jobs as themselves."""
+    login_socket: Annotated[Text, Field(min_length=1)] = LOGIN_SOCKET
     agents: tuple[Text, ...] = ()
     agent_address: Text = ""
     """The address at which the agents of new instances reach this server. Defaults to the first of `agents`."""
@@ -255,6 +267,8 @@ def read(
     except Invalid as invalid:
         raise Invalid([*invalid.errors, *problems]) from None
     problems += _store_problems(settings)
+    if settings.members and not settings.http:
+        problems.append(FieldError("settings.members", "requires --http HOST:PORT, at which members reach the server"))
     if problems:
         raise Invalid(problems)
     return settings
@@ -298,7 +312,7 @@ def _read_environment(variables: Mapping[str, str]) -> dict[str, Any]:
         elif key in ("http", "agents", "publicNames"):
             overrides[key] = text.split(",")
         elif key is not None and suffix != CADENCE:
-            overrides[key] = text if key == "name" else _number(text)
+            overrides[key] = text if key in ("name", "members") else _number(text)
     return overrides
 
 

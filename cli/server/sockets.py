@@ -14,8 +14,8 @@ WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - only compared against, ne
 BACKLOG = 512
 
 
-def unix_socket(path: Path) -> socket.socket:
-    """Listen on an owner-only socket. Any existing file is stale, because the caller holds the data directory lock."""
+def unix_socket(path: Path, mode: int = 0o600) -> socket.socket:
+    """Listen on a socket. The caller must know that any existing file is stale, as the data directory lock ensures."""
     path.unlink(missing_ok=True)
     sock = socket.socket(socket.AF_UNIX)
     old_umask = os.umask(0o177)
@@ -23,6 +23,7 @@ def unix_socket(path: Path) -> socket.socket:
         sock.bind(str(path))
     finally:
         os.umask(old_umask)
+    path.chmod(mode)
     sock.listen(BACKLOG)
     return sock
 

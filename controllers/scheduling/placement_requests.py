@@ -31,7 +31,7 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
-from rmctl.placement.request import ANY_VALUE, NO_FORBID, TRAFFIC, SparePreference
+from rmctl.placement.request import ANY_VALUE, NO_FORBID, OWNER, TRAFFIC, SparePreference
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import rfc3339
@@ -197,9 +197,14 @@ def _reservation_capabilities(spec: ReservationSpec) -> tuple[str, ...]:
     return (DEVICE_LIMITS,) if spec.devices and not spec.lease else ()
 
 
+def runner_of(spec: JobSpec) -> str:
+    """Return the driver that runs the job."""
+    return OWNER if spec.owner else CONTAINER if spec.image else EDGE if spec.proxy else PROCESS
+
+
 def _agent_labels(*group: JobSpec) -> dict[str, str]:
     """Return the labels for the drivers and permissions that these jobs need."""
-    labels = {driver_label(CONTAINER if spec.image else EDGE if spec.proxy else PROCESS): ANY_VALUE for spec in group}
+    labels = {driver_label(runner_of(spec)): ANY_VALUE for spec in group}
     labels |= {driver_label(TRAFFIC): ANY_VALUE for spec in group if spec.needs_traffic_agent}
     labels |= {driver_label(address_driver(spec.floating_ip)): ANY_VALUE for spec in group if spec.floating_ip}
     labels |= {driver_label(BATCH): ANY_VALUE for spec in group if spec.needs_batch_agent}

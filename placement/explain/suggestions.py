@@ -24,6 +24,7 @@ from rmctl.placement.request import (
     CAPABILITY_PREFIX,
     CONTAINER,
     DRIVER_PREFIX,
+    OWNER,
     PERMISSION_PREFIX,
     SYSTEM_PREFIX,
     Request,
@@ -318,6 +319,8 @@ def _label_text(key: str, value: str) -> str:
         return key.removeprefix(CAPABILITY_PREFIX)
     if key.startswith(PERMISSION_PREFIX):
         return f"--allow {key.removeprefix(PERMISSION_PREFIX)}"
+    if key == driver_label(OWNER):
+        return "--run-as-owner"
     if key == driver_label(CONTAINER) or key.startswith(driver_label(ADDRESS_DRIVER_PREFIX)):
         return label_text(key, value)
     return f"{key}={value}" if value else key

@@ -33,9 +33,9 @@ class ProjectPolicy(Frozen):
     )
     """The most that the project's jobs and reservations may hold at one time, by resource: `vcpu`, `memoryMiB`, a
     device class such as `gpu`, or a counted resource. A resource that is not listed has the limit of `*`, if any."""
-    max_priority: Annotated[Int, Field(ge=-1000, le=1000)] | None = None
-    """The highest `priority` that a token limited to projects may give the project's bundles. Defaults to that of `*`.
-    Without either, it is 0 for a member, and unlimited for other roles."""
+    max_priority: Annotated[Int, Field(ge=0, le=1000)] | None = None
+    """The highest `priority` that a token limited to projects may give the project's bundles. Defaults to that of `*`,
+    if any. A member's maximum is always 0."""
 
 
 NO_POLICY = ProjectPolicy()

@@ -14,9 +14,10 @@ from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.queue import hashed
 
-Purpose = Literal["user", "certificate", "page", "acting-page", "session", "node"]
+Purpose = Literal["user", "certificate", "login", "page", "acting-page", "session", "node"]
 """A `page` link grants read-only access to the web UI. An `acting-page` link also allows actions."""
-USER_PURPOSES = ("user", "certificate", "page", "acting-page", "session")
+LISTED_PURPOSES = ("user", "certificate", "login")
+USER_PURPOSES = (*LISTED_PURPOSES, "page", "acting-page", "session")
 NODE_ROLE = "agent"
 
 
@@ -37,7 +38,7 @@ class Grant:
 
 _insert = prepared(insert(table))
 _select_user_credentials = (
-    select(table).where(table.c.purpose.in_(("user", "certificate"))).order_by(table.c.node, table.c.purpose)
+    select(table).where(table.c.purpose.in_(LISTED_PURPOSES)).order_by(table.c.node, table.c.purpose)
 )
 
 
@@ -54,11 +55,11 @@ def issue(
 ) -> bool:
     """Store a credential, and return True if it replaced an existing one.
 
-    A user has at most one token and one certificate, so issuing either replaces the previous one.
+    A user has at most one token, one certificate and one login, so issuing any of them replaces the previous one.
     """
     replaced = 0
     tx.write(delete(table).where(table.c.purpose.in_(USER_PURPOSES), table.c.expires_at <= tx.now))
-    if purpose in ("user", "certificate"):
+    if purpose in LISTED_PURPOSES:
         replaced = tx.write(delete(table).where(table.c.node == name, table.c.purpose == purpose)).rowcount
     values = {
         "hash": hashed(raw),

@@ -29,7 +29,7 @@ from rmctl.api.http.problems import Denied, Problem, bad_request, conflict, disp
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.task_logs import find_task_slot
 from rmctl.api.http.roles import action_paths
-from rmctl.api.http.services import Caller, Services
+from rmctl.api.http.services import MEMBER, Caller, Services
 from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
 from rmctl.api.stream_calls import AgentCall, RateLimit
@@ -230,7 +230,7 @@ def _describe(request: StreamRequest) -> str:
 
 def _authorize(caller: Caller, ref: Ref, owner: str | None) -> None:
     projects.check_project(caller, ref.project)
-    if caller.role != "admin" and (caller.role, caller.name) != ("operator", owner):
+    if caller.role != "admin" and (caller.role not in ("operator", MEMBER) or caller.name != owner):
         whose = "it has no owner" if owner is None else f'it belongs to "{printable(owner)}"'
         raise Denied(
             f'{caller.role} "{caller.name}" may not enter {display_name(ref)}: {whose}, so this requires the admin role'

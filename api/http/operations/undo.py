@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, projects
+from rmctl.api.http import audit, messages, personal, projects
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.undo_cause import (
@@ -321,6 +321,7 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
 
 def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, lookups: References) -> writes.WriteResult:
     """Write the earlier spec and restore its field ownership."""
+    personal.check_owner(caller, step.ref.project, f"undo {step.ref}")  # cancelling a deletion is not a write
     document, secret_warnings = with_current_revisions(tx, step.ref.project, step.document)
     target, live = replace(step.target, document=document), step.live
     if live is None:

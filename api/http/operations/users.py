@@ -5,6 +5,7 @@ Listings never include secrets.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, NamedTuple
 
 from starlette.requests import Request
@@ -17,9 +18,11 @@ from rmctl.api.http.middleware import certificate_key
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.roles import ROLES
+from rmctl.api.http.services import MEMBER, Members
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import label_problem
+from rmctl.resources.owners import personal_project
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.validation import FieldError
 from rmctl.store.auth import api_tokens
@@ -30,7 +33,7 @@ FIELDS = ("name", "role", "ttlSeconds", "certificate", "projects", "kind", "apiV
 MAX_PROJECTS = 64
 MAX_TTL_SECONDS = 10 * 366 * 86400.0
 CERTIFICATE_SECONDS = 365 * 86400.0
-NOUNS = {"user": "token", "certificate": "certificate"}
+NOUNS = {"user": "token", "certificate": "certificate", "login": "login"}
 
 
 class TokenRequest(NamedTuple):
@@ -76,7 +79,8 @@ class UserRoutes(RouteGroup):
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"})
 
     async def _issue(self, request: Request) -> Response:
-        requested, caller = read_request(await messages.document(request)), messages.caller(request)
+        body, caller = await messages.document(request), messages.caller(request)
+        requested = await asyncio.to_thread(read_request, body, self._services.members)
         ttl, secret, secret_fields = self._create_secret(requested)
         kind: Purpose = "certificate" if requested.certificate else "user"
 
@@ -130,17 +134,24 @@ def _grant_document(grant: Grant) -> Document:
     return document
 
 
-def read_request(body: Any) -> TokenRequest:
+def read_request(body: Any, members: Members | None = None) -> TokenRequest:
     """Parse the request body. Raises a single problem that lists every validation error."""
     if not isinstance(body, dict):
         raise bad_request(f"expected an object, got {describe_type(body)}")
     name, role, ttl = body.get("name"), body.get("role"), body.get("ttlSeconds")
     errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
     problem = label_problem(name) if isinstance(name, str) and name else "expected a string" if name else "required"
+    if role == MEMBER and members is not None and isinstance(name, str):  # an account's name need not be a label
+        problem = None if members.includes(name) else f"no account {quoted(name)} is in group {members.group}"
     if problem:
         errors.append(FieldError("name", problem, missing=not name))
     if role is None:
         errors.append(FieldError("role", f"required: one of {', '.join(ROLES)}", missing=True))
+    elif role == MEMBER:
+        if members is None:
+            errors.append(FieldError("role", '"member" requires a server that was started with --members GROUP'))
+        if body.get("projects") is not None:
+            errors.append(FieldError("projects", "cannot be set for a member, who is limited to a personal project"))
     elif role not in ROLES:
         errors.append(FieldError("role", f"{quoted(role)} is not one of {', '.join(ROLES)}"))
     if ttl is not None and (
@@ -154,6 +165,8 @@ def read_request(body: Any) -> TokenRequest:
     if errors:
         raise invalid(errors)
     projects = None if body.get("projects") is None else frozenset(body["projects"])
+    if role == MEMBER:
+        projects = frozenset({personal_project(str(name))})
     return TokenRequest(str(name), str(role), None if ttl is None else float(ttl), certificate, projects)
 
 

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, projects, queries, roles
+from rmctl.api.http import audit, envelope, messages, personal, projects, queries, roles
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
@@ -161,9 +161,10 @@ async def read_request(request: Request, files: SecretFiles | None, *, planned: 
         raise roles.denied(caller, SET_SECRETS)
     if files is None:
         raise bad_request("secrets: this server has no secret store")
-    return batch._replace(
-        submissions=await asyncio.to_thread(attached_secrets.attach, entries, batch.submissions, files)
-    )
+    submissions = await asyncio.to_thread(attached_secrets.attach, entries, batch.submissions, files)
+    for project, _, _ in attached_secrets.list_keys(submissions):
+        personal.check_owner(caller, project, SET_SECRETS.verb)
+    return batch._replace(submissions=submissions)
 
 
 def prefix_warning(ref: Ref, warning: str) -> str:

@@ -9,7 +9,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from rmctl.api.http import audit, projects
+from rmctl.api.http import audit, personal, projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
     Cause,
@@ -22,7 +22,7 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import deletion_checks, field_ownership, generated_names, validation
+from rmctl.api.http.resources import caller_limits, deletion_checks, field_ownership, generated_names, validation
 from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted
 from rmctl.api.http.resources.attached_secrets import SecretChange
 from rmctl.api.http.resources.hooks import admit, hooks_of
@@ -40,7 +40,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.labels import ID_LABEL, SYSTEM
+from rmctl.resources.labels import ID_LABEL, PERSONAL_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
@@ -252,6 +252,7 @@ def delete(
     tx: Tx, ref: Ref, caller: Caller, *, uid: str | None = None, resource_version: int | None = None
 ) -> Deletion:
     """Request and audit a resource's deletion. This is idempotent. Raises Problem before writing anything."""
+    personal.check_kind(caller, ref.project, ref.kind)
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
         raise stale(ref, resource_version, live.resource_version)
@@ -319,6 +320,8 @@ def _store(
     `generation` and the system labels in `given` apply only to a new resource. `moved` indicates whether the spec
     changed; if None, it is computed.
     """
+    if options.caller is not None:
+        personal.check_write(options.caller, ref, live, desired)
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
@@ -342,6 +345,8 @@ def _store(
         labels = {**labels, **given, **system.labels}
         if hooks_of(ref.kind).has_user and options.caller is not None:
             annotations = {USER_ANNOTATION: options.caller.name, **annotations}  # a restored bundle retains its user
+            if options.caller.owns(ref.project):
+                labels[PERSONAL_LABEL], annotations[USER_ANNOTATION] = "true", options.caller.name
         created = resources.create(
             tx,
             ref,
@@ -369,11 +374,14 @@ def _check_spec(
     """Validate a new or changed spec. The store is read only through `lookups`, so that the result can be cached."""
     _check_size(ref, spec)
     spec, parsed, malformed, warnings = validation.check_spec(ref.kind, spec, options.validation, new=live is None)
+    if options.caller and (filled := caller_limits.with_defaults(options.caller, spec, parsed, lookups)) != spec:
+        spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
     errors = [*malformed, *(() if live is None else validation.immutable_errors(live, spec))]
     if parsed is None:
         return _ValidatedSpec(spec, errors=errors)
     if options.caller is not None:
         projects.check_spec(options.caller, parsed)
+        caller_limits.check(options.caller, ref, parsed, None if live is None else live.spec, lookups)
     errors += new_value_errors(parsed, None if live is None else live.spec)
     errors += check_blobs(ref, parsed, lookups, options.pending_blobs if options.dry_run else ())
     try:

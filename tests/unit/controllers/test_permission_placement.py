@@ -72,7 +72,7 @@ def obstacle(fleet: ElasticFleet) -> str:
         (
             {},
             {"drivers": CONTAINERS_ONLY},
-            "support for jobs without an image (its agent has --containers-only)",
+            "support for jobs without an image (its agent has --containers-only or --run-as-owner)",
             {"drivers": (Driver("process"),)},
         ),
     ],

@@ -1,0 +1,191 @@
+"""`GET /workload`: one row per job, with its user, state and requests, but nothing about what it runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from starlette.datastructures import QueryParams
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from rmctl.api.http import messages, queries
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.api.http.services import Caller
+from rmctl.controllers.scheduling.placement_requests import asks_of
+from rmctl.placement import WHOLE
+from rmctl.resources import conditions
+from rmctl.resources.kinds.job import Job, LastExit
+from rmctl.resources.kinds.pool_queue import GPU
+from rmctl.resources.labels import BUNDLE_LABEL, ID_LABEL, PERSONAL_LABEL
+from rmctl.resources.records.task_rows import TaskRow, TaskState
+from rmctl.resources.records.workload import (
+    NOTE_PREFIX,
+    TITLE_ANNOTATION,
+    Exit,
+    WorkloadRow,
+    WorkloadTask,
+    WorkloadTasks,
+)
+from rmctl.resources.resource import USER_ANNOTATION
+from rmctl.store import listing, tasks
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import RESOURCES
+
+ENDED_PHASES = ("completed", "dropped")
+MAX_TASK_ITEMS = 100_000
+
+
+class Filters(NamedTuple):
+    """An empty set matches everything."""
+
+    ids: frozenset[int]
+    users: frozenset[str]
+    pools: frozenset[str]
+    titles: frozenset[str]
+    ended: bool
+    tasks: bool
+
+
+class Submitter(NamedTuple):
+    """What the caller may know about a job's bundle. `annotations` is None if the job is anonymous."""
+
+    id: int | None
+    annotations: Mapping[str, str] | None
+
+
+class WorkloadRoutes(RouteGroup):
+    """The route behind a member's `rmctl get jobs -A`."""
+
+    def routes(self) -> list[Route]:
+        return [Route(f"{ROOT}/workload", self.workload, methods=["GET"])]
+
+    async def workload(self, request: Request) -> Response:
+        caller, filters = messages.caller(request), _read_filters(request.query_params)
+        header = {"kind": "WorkloadList", "apiVersion": "rmctl/v1", "now": self._services.now()}
+        return await self._threads.read(
+            lambda tx: messages.json_response({**header, "items": list_workload(tx, caller, filters)})
+        )
+
+
+def _read_filters(query: QueryParams) -> Filters:
+    def values(name: str) -> frozenset[str]:
+        return frozenset(filter(None, ",".join(query.getlist(name)).split(",")))
+
+    ids = frozenset(queries.number({"id": text}, "id") or 0 for text in values("id"))
+    ended = "ended" not in query or queries.flag(query, "ended")
+    titles = frozenset(query.getlist("title"))
+    return Filters(ids, values("user"), values("pool"), titles, ended, queries.flag(query, "tasks"))
+
+
+def list_workload(tx: Tx, caller: Caller, filters: Filters) -> list[WorkloadRow]:
+    """Return the rows, oldest first. Jobs are parsed only once their bundle has passed the filters."""
+    rows = [row for row in _candidates(tx, filters) if caller.is_member or caller.can_access(row.project)]
+    bundles = listing.rows_of(tx, list({row.owner for row in rows if row.owner}))
+    submitters = {bundle.uid: each for bundle in bundles if _matches(each := _submitter(bundle, caller), filters)}
+    selected = [
+        _row(tx, job, submitters[job.owner], filters)
+        for job in RESOURCES.load_all(tx, [row for row in rows if row.owner in submitters])
+        if isinstance(job, Job)
+        and job.owner is not None
+        and (filters.ended or job.status.phase not in ENDED_PHASES)
+        and (not filters.pools or job.spec.pool in filters.pools)
+    ]
+    return sorted(selected, key=lambda row: (row["createdAt"], row["id"] or 0, row["rank"]))
+
+
+def _candidates(tx: Tx, filters: Filters) -> Sequence[Any]:
+    if not filters.ids:
+        return listing.list_rows(tx, "job") if filters.ended else listing.except_phases(tx, "job", *ENDED_PHASES)
+    bundles = (row for number in filters.ids for row in listing.labelled(tx, "bundle", ID_LABEL, str(number)))
+    return [row for bundle in bundles for row in listing.labelled(tx, "job", BUNDLE_LABEL, bundle.name, bundle.project)]
+
+
+def _submitter(bundle: Any, caller: Caller) -> Submitter:
+    labels = listing.labels_of(bundle)
+    is_anonymous = caller.is_member and PERSONAL_LABEL not in labels
+    number = int(labels[ID_LABEL]) if ID_LABEL in labels else None
+    return Submitter(number, None if is_anonymous else json.loads(bundle.annotations))
+
+
+def _matches(submitter: Submitter, filters: Filters) -> bool:
+    wanted = ((USER_ANNOTATION, filters.users), (TITLE_ANNOTATION, filters.titles))
+    return all(not values or (submitter.annotations or {}).get(key) in values for key, values in wanted)
+
+
+def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRow:
+    spec, status, last = job.spec, job.status, job.status.last_exit
+    annotations, is_anonymous = submitter.annotations or {}, submitter.annotations is None
+    ready = conditions.find(status.conditions, "Ready")
+    started_at, ended_at, node = status.started_at, None, status.node
+    if status.phase in ENDED_PHASES and last is not None:
+        started_at, ended_at, node = last.at - last.ran_seconds, last.at, last.node
+    elif status.phase in ENDED_PHASES:
+        ended_at = (status.tasks and status.tasks.updated_at) or (ready and ready.last_transition_time) or None
+    return {
+        "id": submitter.id,
+        "project": "" if is_anonymous else job.project,
+        "name": "" if is_anonymous else job.name,
+        "user": annotations.get(USER_ANNOTATION, ""),
+        "title": annotations.get(TITLE_ANNOTATION, ""),
+        "notes": {
+            key.removeprefix(NOTE_PREFIX): text for key, text in annotations.items() if key.startswith(NOTE_PREFIX)
+        },
+        "pool": spec.pool,
+        "phase": status.phase,
+        "reason": "" if ready is None else ready.reason,
+        "verdict": "" if status.verdict is None else status.verdict.reason,
+        "attempt": status.attempt,
+        "exit": _exit(last),
+        "priority": spec.priority,
+        "preemptible": spec.preemptible,
+        "createdAt": job.created_at,
+        "startedAt": started_at,
+        "endedAt": ended_at,
+        "timeLimitSeconds": spec.time_limit_seconds,
+        "vcpu": spec.requirements.required_capacity,
+        "memoryMiB": spec.requirements.required_memory_mib,
+        "gpus": sum(ask.count * ask.units for ask in asks_of(spec) if ask.device_class == GPU) / WHOLE,
+        "nodes": list(status.tasks.nodes if status.tasks else filter(None, [node])),
+        "gangSize": spec.gang_size,
+        "rank": spec.rank,
+        "tasks": _tasks(tx, job, filters),
+    }
+
+
+def _tasks(tx: Tx, job: Job, filters: Filters) -> WorkloadTasks | None:
+    if job.spec.tasks is None:
+        return None
+    counts = tasks.get_counts(tx, job.uid)
+    array: WorkloadTasks = {
+        "first": job.spec.tasks.first,
+        "total": job.spec.tasks.size,
+        "concurrency": job.spec.count,
+        "issued": counts.issued,
+        "completed": counts.completed,
+        "failed": counts.failed,
+        "running": counts.running,
+    }
+    if filters.tasks:
+        states: Sequence[TaskState | None] = (None,) if filters.ended else ("running", "pending")
+        rows = (row for state in states for row in tasks.list_latest(tx, job.uid, state=state, limit=MAX_TASK_ITEMS))
+        array["items"] = list(map(_task, rows))
+    return array
+
+
+def _task(row: TaskRow) -> WorkloadTask:
+    return {
+        "index": row.task,
+        "state": row.state,
+        "attempt": row.attempt,
+        "node": None if row.state == "pending" else row.node,
+        "startedAt": row.started_at,
+        "ranSeconds": row.ran_seconds,
+        "exit": _exit(row),
+    }
+
+
+def _exit(end: LastExit | TaskRow | None) -> Exit | None:
+    return None if end is None or end.cause is None else {"cause": end.cause, "code": end.code, "signal": end.signal}

@@ -1,0 +1,95 @@
+"""The defaults and limits of a spec that depend on who writes it."""
+
+from __future__ import annotations
+
+import math
+
+from rmctl.api.http.personal import denied
+from rmctl.api.http.services import Caller
+from rmctl.controllers.admission.lookups import Lookups
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.kinds.pool_queue import QueuePolicy
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import Spec
+
+MAX_MEMBER_GRACE_SECONDS = 300
+"""The grace period follows the time limit, so a long one would get around `maxTimeSeconds`."""
+
+
+def with_defaults(caller: Caller, document: Document, spec: Spec | None, lookups: Lookups) -> Document:
+    """Fill in a member's time limits and memory. They are stored, so a later change to the pool affects no job."""
+    if not (caller.is_member and isinstance(spec, BundleSpec)):
+        return document
+    queue = _queues(spec, lookups).get(spec.pool, QueuePolicy())
+    entries = zip(spec.jobs, document["jobs"], strict=True)
+    return {**document, "jobs": [given | _defaults(entry, given, queue) for entry, given in entries]}
+
+
+def _defaults(entry: JobEntry, given: Document, queue: QueuePolicy) -> Document:
+    defaults: Document = {}
+    if entry.time_limit_seconds is None and queue.max_time_seconds is not None:
+        defaults["timeLimitSeconds"] = queue.max_time_seconds
+    requested = entry.requirements
+    if not requested.required_memory_mib and queue.memory_mib_per_vcpu is not None:
+        vcpu = max(
+            requested.required_capacity or DEFAULT_REQUIREMENTS["requiredCapacity"], requested.required_cores or 0
+        )
+        memory = math.ceil(vcpu * queue.memory_mib_per_vcpu)
+        defaults["requirements"] = {**given.get("requirements", {}), "requiredMemoryMiB": memory}
+    return defaults
+
+
+def check(caller: Caller, ref: Ref, spec: Spec, before: Spec | None, lookups: Lookups) -> None:
+    """Raise Denied if the spec exceeds the caller's limits. What an operator has granted may stay, in the same pool."""
+    if not isinstance(spec, BundleSpec):
+        return
+    if caller.is_personal(ref.project):
+        _check_personal(caller, spec)
+    for pool, queue in _queues(spec, lookups).items() if caller.is_limited else ():
+        granted = before if isinstance(before, BundleSpec) and pool in _pools(before) else None
+        highest = 0 if caller.is_member else queue.max_priority_of(ref.project)
+        if highest is not None and spec.priority > max(highest, 0 if granted is None else granted.priority):
+            raise denied(caller, f'set spec.priority to {spec.priority}: the maximum in pool "{pool}" is {highest}')
+        if caller.is_member and queue.max_time_seconds is not None:
+            _check_time_limits(caller, spec, granted, pool, queue.max_time_seconds)
+
+
+def _check_personal(caller: Caller, spec: BundleSpec) -> None:
+    if caller.is_member and spec.override_reservation:
+        raise denied(caller, "set spec.overrideReservation: ask an operator")
+    for index, entry in enumerate(spec.jobs):
+        if entry.image:
+            remedy = "the container engine runs as root; run Apptainer in the job instead"
+            raise denied(caller, f"set spec.jobs[{index}].image in a personal project: {remedy}")
+        if entry.routes or entry.address:
+            field = f"spec.jobs[{index}].{'routes' if entry.routes else 'address'}"
+            raise denied(caller, f"set {field} in a personal project: use `rmctl port-forward` to reach the job")
+        if caller.is_member and entry.stop_grace_seconds > MAX_MEMBER_GRACE_SECONDS:
+            value = f"spec.jobs[{index}].stopGraceSeconds to {entry.stop_grace_seconds:g}"
+            raise denied(caller, f"set {value}: the maximum is {MAX_MEMBER_GRACE_SECONDS}")
+
+
+def _check_time_limits(caller: Caller, spec: BundleSpec, granted: BundleSpec | None, pool: str, longest: float) -> None:
+    before = {each.job_name: each.time_limit_seconds for each in granted.jobs} if granted else {}
+    for entry in spec.jobs:
+        seconds = entry.time_limit_seconds
+        if seconds is None or seconds > max(longest, before.get(entry.job_name) or 0):
+            limit = "no time limit" if seconds is None else f"a time limit of {format_duration(seconds)}"
+            maximum = f'the maximum in pool "{pool}" is {format_duration(longest)}'
+            raise denied(caller, f'give job "{entry.job_name}" {limit}: {maximum}')
+
+
+def _pools(spec: BundleSpec) -> list[str]:
+    policy = spec.resilience_policy
+    return [spec.pool, *([policy.pool] if policy is not None and policy.pool else [])]
+
+
+def _queues(spec: BundleSpec, lookups: Lookups) -> dict[str, QueuePolicy]:
+    """A missing pool is reported by admission. These callers cannot write pools, so the stored specs are in force."""
+    pools = {name: lookups.stored(Ref("pool", name)) for name in _pools(spec)}
+    return {name: pool.queue or QueuePolicy() for name, pool in pools.items() if isinstance(pool, PoolSpec)}
