@@ -147,7 +147,7 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "timeLimitSeconds": spec.time_limit_seconds,
         "vcpu": spec.requirements.required_capacity,
         "memoryMiB": spec.requirements.required_memory_mib,
-        "gpus": sum(ask.count * ask.units for ask in asks_of(spec) if ask.device_class == GPU) / WHOLE,
+        "gpus": sum(ask.count * ask.units for ask in asks_of(spec) if ask.kind == GPU) / WHOLE,
         "nodes": list(status.tasks.nodes if status.tasks else filter(None, [node])),
         "gangSize": spec.gang_size,
         "rank": spec.rank,

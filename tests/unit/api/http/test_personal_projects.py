@@ -16,7 +16,8 @@ from rmctl.api.http.services import Caller, Members
 from rmctl.cli.server.members import check_store
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.owners import account_of, personal_project
-from rmctl.store import resources
+from rmctl.resources.records.task_rows import TaskCounts, TaskRow
+from rmctl.store import resources, tasks
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.errors import Refused
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec, a_pool
@@ -319,6 +320,37 @@ def test_the_workload_shows_who_runs_how_much_but_not_what(fresh):
     assert rows("ben", ended="false") == rows("ben", id="1,2,9") == [ana, anonymous]
     assert rows("ben", title="train") == rows("ben", user="ana,sam") == [ana]
     assert (rows("ben", pool="free"), fresh.send("ben", "GET", f"{API}/workload", id="x").status_code) == ([], 400)
+
+
+def test_a_workload_row_describes_an_array(lab):
+    bundle = lab.create(generateName="job-")
+    requirements = {"requiredCapacity": 2, "onRuntimeFailure": "drop", "devices": [{"class": "gpu", "count": 2}]}
+    job = lab.stored("job", f"{bundle.name}.primary.web")
+    spec = job.document | {"requirements": requirements, "tasks": {"total": 5, "first": 1}, "count": 2}
+
+    def run(tx):
+        resources.replace(tx, job, document=spec)
+        tasks.put_counts(tx, TaskCounts(job.uid, issued=2, running=1, failed=1))
+        failed = TaskRow(1, 1, 1, "failed", node="n1", code=3, cause="exited", started_at=5, ran_seconds=2)
+        tasks.put_rows(tx, job.uid, [failed, TaskRow(2, 1, 0, "running", node="n2")])
+
+    lab.served.store.write(run)
+    query = {"id": bundle.labels["rmctl/id"], "tasks": "true"}
+    (row,), (active,) = (
+        lab.send("ben", "GET", f"{API}/workload", **query, ended=ended).json()["items"] for ended in ("true", "false")
+    )
+    assert (row["vcpu"], row["gpus"], row["tasks"]["issued"], row["tasks"]["concurrency"]) == (2, 2, 2, 2)
+    exited = {"cause": "exited", "code": 3, "signal": None}
+    assert row["tasks"]["items"] == [
+        {"index": 1, "state": "failed", "attempt": 1, "node": "n1", "startedAt": 5, "ranSeconds": 2, "exit": exited},
+        *active["tasks"]["items"],
+    ]
+    assert [task["index"] for task in active["tasks"]["items"]] == [2]
+
+
+def test_a_member_may_enter_their_own_job(lab):
+    path = f"{ANA}/jobs/{lab.create().name}.primary.web/stream"
+    assert "running" in lab.send("ana", "POST", path, {"exec": {"command": ["id"]}}).json()["message"]
 
 
 def test_without_members_the_prefix_means_nothing(tmp_path):
